@@ -17,13 +17,18 @@ from urllib.parse import parse_qsl, urlsplit
 
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.vendor.nodekit.config import settings
+from mesi_cache.vendor.nodekit.config.address_settings import (
+    addr_setting,
+    advertise_addr_setting,
+    join_setting,
+    peers_setting,
+)
 from mesi_cache.vendor.nodekit.config.addresses import (
     Address,
-    parse_address,
-    parse_advertised_address,
     parse_url,
     parse_urls,
     strip_markdown_links,
+    with_scheme,
 )
 from mesi_cache.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
@@ -90,28 +95,14 @@ def _check_store_url(store: str) -> None:
 class Config(settings.NodeConfig):
     """The configuration of one cache node."""
 
-    addr: Address = setting(
-        parse_address, "Address (host:port) on which to listen for clients and peers."
-    )
-    advertise_addr: Address | None = setting(
-        parse_advertised_address,
-        "Address at which peers reach this node, if NAT or published ports make it differ "
-        "from --addr.",
-        default=None,
-        default_text="--addr",
-    )
-    peers: tuple[str, ...] = setting(
+    addr: Address = addr_setting()
+    advertise_addr: Address | None = advertise_addr_setting()
+    peers: tuple[str, ...] = peers_setting(
+        "A node may omit itself. After the first start, the list is only used to find members that "
+        "have moved.",
         parse_urls,
-        "Comma-separated URLs of the other members. At the first start, all nodes must list "
-        "the same members. Later, the URLs are only used to find members that have moved.",
-        default=(),
     )
-    join: tuple[str, ...] = setting(
-        parse_urls,
-        "URLs of members through which to join a running cluster. Use this instead of "
-        "--peers, and start with an empty data directory.",
-        default=(),
-    )
+    join: tuple[str, ...] = join_setting(parse=parse_urls)
     capacity: int = setting(positive_int, "Maximum number of cached lines.", default=1024)
     capacity_bytes: int = setting(
         positive_int,
@@ -180,18 +171,20 @@ class Config(settings.NodeConfig):
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     dials: tuple[tuple[str, str], ...] = setting(
         _parse_dial,
-        "Connect to a member through a proxy or tunnel, written as http://MEMBER=http://PROXY. "
-        "May be repeated.",
+        "Connect to a member through a proxy or tunnel, written as MEMBER=PROXY. May be repeated.",
         flag="dial",
         many=True,
     )
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        # Ignore this node's own URL, so that all nodes can be given the same list. The dataclass is
-        # frozen, so the fields are assigned through `vars`.
-        vars(self)["peers"] = tuple(peer for peer in self.peers if peer != self.url)
-        vars(self)["join"] = tuple(member for member in self.join if member != self.url)
+        # The dataclass is frozen, so the fields are assigned through `vars`.
+        vars(self)["peers"] = self._other_urls("--peers", self.peers)
+        vars(self)["join"] = self._other_urls("--join", self.join)
+        vars(self)["dials"] = tuple(
+            (with_scheme(member, self.scheme), with_scheme(proxy, self.scheme))
+            for member, proxy in self.dials
+        )
         if self.join and self.peers:
             raise ConfigError("--join: cannot be combined with --peers")
         for flag, urls in (("--peers", self.peers), ("--join", self.join)):
@@ -214,6 +207,13 @@ class Config(settings.NodeConfig):
             raise ConfigError(
                 "--store_bytes: cannot limit Redis or an HTTP origin: set a limit in that store"
             )
+
+    def _other_urls(self, flag: str, addresses: Sequence[str]) -> tuple[str, ...]:
+        """Return complete URLs, without this node's, so that all nodes can have the same list."""
+        urls = [with_scheme(address, self.scheme) for address in addresses]
+        if len(set(urls)) != len(urls):
+            raise ConfigError(f"{flag}: the list contains a duplicate address")
+        return tuple(url for url in urls if url != self.url)
 
     def resolve_paths(self, directory: Path) -> Config:
         """Return a copy whose data directory and SQLite file are relative to `directory`."""

@@ -40,7 +40,8 @@ def test_address_is_normalized(text: str, address: str) -> None:
         "a:65536",
         "a:b",
         "a:٣",
-        "http://a:1",
+        "ftp://a:1",
+        "http://a:1/x",
         "a:1/",
         "a b:1",
         "::1:8000",
@@ -77,8 +78,9 @@ def test_markdown_link_is_parsed_as_url() -> None:
 
 def test_url_is_normalized_and_validated() -> None:
     assert parse_url("HTTP://LocalHost:8000/") == "http://localhost:8000"
-    for text in ("a:1", "http://a", "ftp://a:1", "http://a:1/x", "http://a:1?x", "http://u@a:1"):
-        with pytest.raises(ValueError, match="expected http://host:port"):
+    assert parse_url("A:1") == "a:1"
+    for text in ("http://a", "ftp://a:1", "http://a:1/x", "http://a:1?x", "http://u@a:1"):
+        with pytest.raises(ValueError, match="expected host:port"):
             parse_url(text)
 
 

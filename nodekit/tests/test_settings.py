@@ -68,7 +68,7 @@ def test_boolean_flag_needs_no_value() -> None:
         (["--capacity", "--insecure"], "--capacity: expected a value"),
         (["--capacity=0"], "--capacity: expected a positive integer, got '0'"),
         (["--log_format=xml"], r"--log_format: invalid choice: 'xml' \(choose from 'text', 'json'"),
-        (["--addr=http://a:1"], "--addr: expected host:port without a scheme"),
+        (["--addr=https://a:1"], "--addr: .* has the wrong scheme"),
         (["--id=.."], "--id: expected 1-256 letters"),
         (["--tls_cert=/none"], "--tls_cert: cannot read .none: No such file"),
     ],

@@ -8,11 +8,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from message_queue.core.messages import MAX_MEMBERS
+from message_queue.vendor.nodekit.config.address_settings import (
+    addr_setting,
+    advertise_addr_setting,
+    find_own_index,
+    join_setting,
+    peers_setting,
+)
 from message_queue.vendor.nodekit.config.addresses import (
     Address,
-    parse_address,
-    parse_addresses,
-    parse_advertised_address,
 )
 from message_queue.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
@@ -38,34 +42,17 @@ class Config(NodeConfig):
     known.
     """
 
-    addr: Address = setting(
-        parse_address, "Address (host:port) to listen on for clients and peers."
-    )
-    advertise_addr: Address | None = setting(
-        parse_advertised_address,
-        "Address at which other machines reach this node, for NAT or published ports.",
-        default=None,
-        default_text="--addr",
-    )
+    addr: Address = addr_setting()
+    advertise_addr: Address | None = advertise_addr_setting()
     data_dir: Path = setting(
         path,
         "Directory in which this node stores its data.",
         default=None,
         default_text="data/<id>",
-        flag="dataDir",
+        aliases=("dataDir",),
     )
-    peers: tuple[Address, ...] = setting(
-        parse_addresses,
-        "Comma-separated addresses of all initial nodes, including this one, in the same order "
-        "on every node. A stored ring overrides this list.",
-        default=(),
-    )
-    join: tuple[Address, ...] = setting(
-        parse_addresses,
-        "Comma-separated addresses of existing members. Join their cluster instead of "
-        "bootstrapping a new one.",
-        default=(),
-    )
+    peers: tuple[Address, ...] = peers_setting("A stored ring overrides this list.")
+    join: tuple[Address, ...] = join_setting()
     found_with_majority: bool = setting(
         yes_or_no,
         "Bootstrap a new cluster after three seconds even if some of --peers are missing. This "
@@ -112,17 +99,11 @@ class Config(NodeConfig):
         if self.position >= 0:
             return
         if not (self.peers or self.join):
-            raise ConfigError("pass --peers to bootstrap a cluster, or --join to join one")
+            vars(self)["peers"] = (self.public_addr,)  # The dataclass is frozen.
         if len(self.peers) > MAX_MEMBERS:
             raise ConfigError(f"--peers: a cluster can have at most {MAX_MEMBERS} nodes")
         if self.peers:
-            own_addr = self.addr if self.public_addr not in self.peers else self.public_addr
-            if own_addr not in self.peers:
-                hint = " (see --advertise_addr)" if self.public_addr.is_wildcard else ""
-                raise ConfigError(
-                    f"--peers: must include this node's own address {self.public_addr}{hint}"
-                )
-            vars(self)["position"] = self.peers.index(own_addr)  # The dataclass is frozen.
+            vars(self)["position"] = find_own_index(self.peers, self.public_addr, self.addr)
         self.require_cluster_secret("--addr", self.addr)
 
     @property

@@ -13,6 +13,12 @@ from pathlib import Path
 
 from secure_store.core.messages import Mode
 from secure_store.vendor.nodekit.config import addresses, settings
+from secure_store.vendor.nodekit.config.address_settings import (
+    addr_setting,
+    advertise_addr_setting,
+    find_own_index,
+    peers_setting,
+)
 from secure_store.vendor.nodekit.config.addresses import Address as Address
 from secure_store.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
@@ -33,6 +39,10 @@ ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECUR
 MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
+TLS_CA_HELP = (
+    "PEM file with the CA certificates to trust. Unless its certificate is pinned, another process "
+    "of the cluster must present one that they have issued for the host in its address."
+)
 ABOUT = "Run one node of the secure key-value store. For the admin commands, see:\n"
 COMMANDS = (
     "init|witness|cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
@@ -53,13 +63,10 @@ def _parse_name(text: str) -> str:
 
 
 def _parse_url(text: str) -> str:
-    """Validate a URL of the form `https://host:port`."""
-    try:
-        url = addresses.parse_url(text)
-    except ValueError as e:
-        raise ValueError(str(e).replace("http://", "https://")) from None
+    """Parse `host:port` or `https://host:port`, and return the latter."""
+    url = addresses.with_scheme(addresses.parse_url(text), "https")
     if not url.startswith("https://"):
-        raise ValueError(f"expected https://host:port, got {text!r}")
+        raise ValueError(f"expected https://host:port, got {text!r}: the store always uses TLS")
     return url
 
 
@@ -70,23 +77,33 @@ class Config:
     node_id: str = setting(
         _parse_name, "Name of this node. It must differ from the peer's.", flag="id"
     )
-    addr: Address = setting(
-        addresses.parse_address, "Address (host:port) to listen on, for both clients and the peer."
+    addr: Address = addr_setting()
+    url: str = advertise_addr_setting(
+        _parse_url,
+        flag="advertise_addr",
+        aliases=("advertise_url",),
+        default="",
+        default_text="--addr, or a host from --tls_cert",
+    )
+    peers: tuple[Address, ...] = peers_setting(
+        "The first is the initial primary, and the second is its replica."
     )
     replica: str | None = setting(
         _parse_url,
-        "URL of the replica (https://host:port). A new node with this flag becomes the primary.",
+        "Address of the replica, instead of --peers. A new node with this flag becomes the "
+        "primary.",
         default=None,
     )
     primary: str | None = setting(
         _parse_url,
-        "URL of the primary (https://host:port). A new node with this flag waits to become its "
-        "replica and never starts a cluster of its own.",
+        "Address of the primary, instead of --peers. A new node with this flag waits to become "
+        "its replica and never starts a cluster of its own.",
+        aliases=("join",),
         default=None,
     )
     witness: str | None = setting(
         _parse_url,
-        "URL of the witness (https://host:port). If both nodes have this flag, the replica takes "
+        "Address of the witness. If both nodes have this flag, the replica takes "
         "over automatically when the primary fails.",
         default=None,
     )
@@ -103,8 +120,18 @@ class Config:
         "PEM certificate. On a loopback address, the default file is generated if it is missing.",
         default=None,
         default_text=DEFAULT_CERT,
+        flag="tls_cert",
+        aliases=("cert",),
     )
-    key: Path = setting(path, "PEM private key for --cert.", default=None, default_text=DEFAULT_KEY)
+    key: Path = setting(
+        path,
+        "PEM private key for --tls_cert.",
+        default=None,
+        default_text=DEFAULT_KEY,
+        flag="tls_key",
+        aliases=("key",),
+    )
+    tls_ca: Path | None = setting(existing_file, TLS_CA_HELP, default=None)
     make_cert: bool = False  # Whether the certificate may be generated if both files are missing.
     peer_certs: tuple[Path, ...] = setting(
         path,
@@ -162,13 +189,6 @@ class Config:
         "How the audit log records key names: in plaintext (plain) or hashed (hmac).",
         default="plain",
     )
-    url: str = setting(
-        _parse_url,
-        "URL (https://host:port) at which the peer and clients reach this node.",
-        flag="advertise_url",
-        default="",
-        default_text="https://<addr>, or a host from --cert",
-    )
     max_body_bytes: int = setting(
         positive_int, "Maximum size of a request body, in bytes.", default=2 << 20
     )
@@ -180,6 +200,9 @@ class Config:
 
     def __post_init__(self) -> None:
         own_url = f"https://{self.addr}"
+        settings.check_schemes(self, "https")
+        if self.peers:
+            self._apply_peers()
         if self.replica is not None and self.primary is not None:
             raise ConfigError("--replica and --primary cannot be used together")
         if self.replica in (own_url, self.url or own_url):
@@ -207,6 +230,26 @@ class Config:
             raise ConfigError("--audit_file: the same file is given twice")
         if not self.addr.is_loopback:
             self._check_non_loopback_requirements()
+
+    def _apply_peers(self) -> None:
+        """Derive `replica` or `primary` from this node's place in `--peers`."""
+        if self.replica or self.primary:
+            raise ConfigError("--peers: cannot be combined with --replica, --primary or --join")
+        if len(self.peers) > 2:
+            raise ConfigError(
+                f"--peers: lists {len(self.peers)} nodes, but a store has at most two. Pass the "
+                "witness as --witness"
+            )
+        public_addr = addresses.parse_address(self.url) if self.url else self.addr
+        index = find_own_index(self.peers, public_addr, self.addr)
+        if len(self.peers) == 2:
+            vars(self)["primary" if index else "replica"] = f"https://{self.peers[1 - index]}"
+
+    @property
+    def trusted_hosts(self) -> tuple[str, ...]:
+        """The host for which `--tls_ca` must have issued the peer's certificate, if it is known."""
+        url = self.replica or self.primary
+        return (addresses.parse_address(url).host,) if url else ()
 
     @property
     def master_key_path(self) -> Path:

@@ -14,7 +14,6 @@ import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from functools import partial
 
 from secure_store.api import access
@@ -61,12 +60,14 @@ from secure_store.transport.inquiries import create_inquiries, inquire_periodica
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
 from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
 from secure_store.transport.tls import (
+    LinkTlsSettings,
     Tls,
     certificate_problems,
     ensure_certificate,
     reload_certificates,
 )
 from secure_store.vault import routes as vault
+from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.config.reloading import POLL_INTERVAL_S
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.observability import logs
@@ -133,7 +134,14 @@ def load_witness_tls(config: Config) -> Tls | None:
 
     The witness has its own pins. If it were pinned as a peer, it could receive all secrets.
     """
-    return Tls(replace(config, peer_certs=config.witness_certs)) if config.witness else None
+    if config.witness is None:
+        return None
+    hosts = (parse_address(config.witness).host,)
+    return Tls(
+        LinkTlsSettings(
+            config.cert, config.key, config.witness_certs, config.tls_ca, hosts, config.tls_min
+        )
+    )
 
 
 def load_keyring(config: Config) -> Keyring:

@@ -66,7 +66,7 @@ def test_own_url_in_peers_is_ignored() -> None:
     [
         (["--capacity=0"], "--capacity"),
         (["--capacity=ten"], "--capacity"),
-        (["--peers=127.0.0.1:8001"], "--peers: expected http://host:port"),
+        (["--peers=a:1,http://a:1"], "--peers: the list contains a duplicate address"),
         (["--peers=http://a:1,http://a:1"], "--peers: the list contains a duplicate address"),
         (["--peers=http://u@a:1"], "--peers"),
         (["--peers=http://a:1/path"], "--peers"),

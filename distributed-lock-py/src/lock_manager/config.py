@@ -8,9 +8,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 
 from lock_manager.vendor.nodekit.config import settings
+from lock_manager.vendor.nodekit.config.address_settings import (
+    addr_setting,
+    advertise_addr_setting,
+    find_own_index,
+    join_setting,
+    peers_setting,
+)
 from lock_manager.vendor.nodekit.config.addresses import (
     Address,
     parse_address,
@@ -27,41 +35,65 @@ from lock_manager.vendor.nodekit.config.settings import (
 )
 
 
+def _parse_join(text: str) -> bool | tuple[Address, ...]:
+    """Parse the addresses of members, or the Boolean form of `--join`."""
+    try:
+        return yes_or_no(text)
+    except ValueError:
+        if addresses := parse_addresses(text):
+            return addresses
+        raise ValueError(f"expected host:port, got {text!r}") from None
+
+
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.NodeConfig):
     """The settings of a node.
 
     Attributes:
-        position: The node's position in `peers`, starting at 1. This is also its Raft ID.
+        position: The node's position in `peers`, starting at 1. This is also its Raft ID. With
+            `--join=ADDR`, it is 0 until the node's store or the leader has supplied it.
+        has_peers_flag: Whether `--peers` was given.
     """
 
-    raft_addr: Address = setting(parse_address, "Address (host:port) to listen on for other nodes.")
-    http_addr: Address = setting(parse_address, "Address (host:port) to listen on for clients.")
-    peers: tuple[Address, ...] = setting(
-        parse_addresses,
-        "Comma-separated Raft addresses of all nodes, including this one. Use the same order on "
-        "every node, because a node's position in the list is its identity.",
+    addr: Address | None = addr_setting(default=None)
+    advertise_addr: Address | None = advertise_addr_setting()
+    peers: tuple[Address, ...] = peers_setting(
+        "A node's position in the list is its identity. With two ports, list the Raft addresses."
+    )
+    join: bool | tuple[Address, ...] = join_setting(
+        "Without a value, the node takes its position from --peers and waits to be added.",
+        _parse_join,
+        bare_value="yes",
+    )
+    raft_addr: Address = setting(
+        parse_address,
+        "Separate address to listen on for other nodes.",
+        default=None,
+        default_text="--addr",
+    )
+    http_addr: Address = setting(
+        parse_address,
+        "Separate address to listen on for clients.",
+        default=None,
+        default_text="--addr",
     )
     peer_http_addrs: tuple[Address, ...] = setting(
-        parse_addresses, "HTTP addresses of all nodes, in the same order as --peers."
+        parse_addresses,
+        "HTTP addresses of all nodes, in the same order as --peers. Required with two ports.",
+        default=(),
+        default_text="--peers",
     )
     advertise_raft_addr: Address | None = setting(
         parse_advertised_address,
         "Address at which other nodes reach this node, such as behind NAT or a published port.",
         default=None,
-        default_text="--raft_addr",
+        default_text="--advertise_addr with one port, or --raft_addr",
     )
     advertise_http_addr: Address | None = setting(
         parse_advertised_address,
         "Address at which clients reach this node, such as behind NAT or a published port.",
         default=None,
-        default_text="--http_addr",
-    )
-    join: bool = setting(
-        yes_or_no,
-        "Wait to be added to a running cluster (lock-manager members add) instead of "
-        "bootstrapping a new one.",
-        default=False,
+        default_text="--advertise_addr, or --http_addr",
     )
     await_restore: bool = setting(
         yes_or_no,
@@ -92,56 +124,109 @@ class Config(settings.NodeConfig):
         positive_int, "Number of log entries between snapshots.", default=20_000
     )
     position: int = field(init=False, default=0)
+    has_peers_flag: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        # The dataclass is frozen, so bypass setattr.
-        vars(self)["position"] = self._find_position()
-        for flag, address in (("--raft_addr", self.raft_addr), ("--http_addr", self.http_addr)):
-            self.require_cluster_secret(flag, address)
+        self._resolve_addresses()
+        if self.join_addrs:
+            self._check_join()
+        else:
+            self._resolve_peers()
+        self.require_cluster_secret(self.listen_flag("raft"), self.raft_addr)
+        self.require_cluster_secret(self.listen_flag("http"), self.http_addr)
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
             raise ConfigError(
                 f"--election_timeout_ms: {self.election_timeout_ms} must be at least twice "
                 f"--heartbeat_ms ({self.heartbeat_ms})"
             )
 
-    def _find_position(self) -> int:
-        """Validate the two address lists and return this node's position in them.
+    def _resolve_addresses(self) -> None:
+        """Fill in the addresses that default to `--addr` and `--advertise_addr`."""
+        values = vars(self)  # The dataclass is frozen, so bypass setattr.
+        for name in ("raft_addr", "http_addr"):
+            values[name] = values[name] or self.addr
+            if values[name] is None:
+                raise ConfigError(
+                    "the following arguments are required: --addr, or --raft_addr and --http_addr"
+                )
+        values["advertise_http_addr"] = self.advertise_http_addr or self.advertise_addr
+        if self.has_one_port:
+            values["advertise_raft_addr"] = self.advertise_raft_addr or self.advertise_addr
 
-        The node may be listed under its listening address or its advertised address.
-        """
+    def _check_join(self) -> None:
+        if self.peers or self.peer_http_addrs:
+            raise ConfigError(
+                "--join: addresses cannot be combined with --peers or --peer_http_addrs"
+            )
+        for kind, address in (("raft", self.public_raft_addr), ("http", self.public_http_addr)):
+            if address.is_wildcard:
+                raise ConfigError(
+                    f"--join: other nodes cannot connect to the wildcard address {address}: set "
+                    f"{self.advertise_flag(kind)}"
+                )
+
+    def _resolve_peers(self) -> None:
+        """Fill in the two address lists, and this node's position in them."""
+        if self.join and not self.peers:
+            raise ConfigError("--join: expected the address of a member, as in --join=host:port")
+        values = vars(self)
+        values["has_peers_flag"] = bool(self.peers)
+        values["peers"] = self.peers or (self.public_raft_addr,)
+        index = find_own_index(
+            self.peers, self.public_raft_addr, self.raft_addr, self.advertise_flag("raft")
+        )
+        values["position"] = index + 1
+        if not self.peer_http_addrs and (self.has_one_port or len(self.peers) == 1):
+            values["peer_http_addrs"] = (
+                *self.peers[:index],
+                self.public_http_addr,
+                *self.peers[index + 1 :],
+            )
+        self._check_http_addrs(index)
+
+    def _check_http_addrs(self, index: int) -> None:
+        """Check `--peer_http_addrs` against `--peers`, in which this node has the given index."""
         if len(self.peers) != len(self.peer_http_addrs):
             raise ConfigError(
                 f"--peer_http_addrs: lists {len(self.peer_http_addrs)} nodes, but --peers lists "
                 f"{len(self.peers)}"
             )
-        if set(self.peers) & set(self.peer_http_addrs):
-            raise ConfigError("--peers and --peer_http_addrs must not have an address in common")
-        own_addr = next(
-            (
-                address
-                for address in (self.public_raft_addr, self.raft_addr)
-                if address in self.peers
-            ),
-            None,
-        )
-        if own_addr is None:
-            raise ConfigError(
-                "--peers: must list every node, but does not include this node's "
-                f"{self._flag_name('raft')} {self.public_raft_addr}"
-            )
-        index = self.peers.index(own_addr)
+        for raft_addr, http_addr in zip(self.peers, self.peer_http_addrs, strict=True):
+            if http_addr != raft_addr and http_addr in self.peers:
+                raise ConfigError(
+                    f"--peers and --peer_http_addrs: two nodes have an address in common, "
+                    f"{http_addr}"
+                )
         if self.peer_http_addrs[index] not in (self.public_http_addr, self.http_addr):
             raise ConfigError(
-                f"--peer_http_addrs: must list this node's {self._flag_name('http')} "
-                f"{self.public_http_addr} at the same position as {own_addr} in --peers"
+                f"--peer_http_addrs: must list this node's HTTP address {self.public_http_addr} at "
+                f"the same position as {self.peers[index]} in --peers"
             )
-        return index + 1
 
-    def _flag_name(self, kind: str) -> str:
+    def at_position(self, position: int) -> Config:
+        """Return a copy for a node with `--join=ADDR` whose position has become known."""
+        config = copy(self)
+        vars(config)["position"] = position
+        return config
+
+    def listen_flag(self, kind: str) -> str:
+        """Return the flag that sets the listening address of `kind`, either "raft" or "http"."""
+        return "--addr" if getattr(self, f"{kind}_addr") == self.addr else f"--{kind}_addr"
+
+    def advertise_flag(self, kind: str) -> str:
         """Return the flag that sets the public address of `kind`, either "raft" or "http"."""
-        advertised = getattr(self, f"advertise_{kind}_addr")
-        return f"--{kind}_addr" if advertised is None else f"--advertise_{kind}_addr"
+        return "--advertise_addr" if self.has_one_port else f"--advertise_{kind}_addr"
+
+    @property
+    def has_one_port(self) -> bool:
+        """Whether clients and peers connect to the same socket."""
+        return self.raft_addr == self.http_addr
+
+    @property
+    def join_addrs(self) -> tuple[Address, ...]:
+        """The members through which to join. The Boolean form of `--join` names none."""
+        return () if isinstance(self.join, bool) else self.join
 
     @property
     def public_raft_addr(self) -> Address:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 
 from lock_manager import __version__
@@ -20,10 +20,13 @@ from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import address_warnings
+from lock_manager.node.admission import request_position
 from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.node.reporting import RETAINED_EVENTS
-from lock_manager.storage import Store, StoreError
+from lock_manager.storage import Store, StoreError, startup
+from lock_manager.storage.loading import startup_errors
+from lock_manager.transport.joining import JOIN_PATH, JoinListener
 from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.config.reloading import accept_reload_signal
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -77,10 +80,14 @@ def run(config: Config) -> int:
     accept_reload_signal(config)
     logs.configure(config.node_id, config.log_format, config.log_level, service="lock-manager")
     # Open the data directory last, so that an earlier startup error leaves nothing on disk.
-    with (
-        process.bind(config.raft_addr, "--raft_addr") as raft_socket,
-        process.bind(config.http_addr, "--http_addr") as http_socket,
-    ):
+    with ExitStack() as stack:
+        raft_socket = http_socket = stack.enter_context(
+            process.bind(config.raft_addr, config.listen_flag("raft"))
+        )
+        if not config.has_one_port:
+            http_socket = stack.enter_context(
+                process.bind(config.http_addr, config.listen_flag("http"))
+            )
         tls = TlsContexts(config.tls) if config.tls else None
         tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
         enable_tcp_keepalive(http_socket)
@@ -99,7 +106,10 @@ async def serve(
 
 
 class _Server:
-    """The two HTTP servers of a process, which keep listening while its store is replaced."""
+    """The HTTP servers of a process, which keep listening while its store is replaced.
+
+    A node with one port uses only the server for clients, which then also has the peers' routes.
+    """
 
     def __init__(
         self,
@@ -132,7 +142,8 @@ class _Server:
         """Run a node on each store that the gate allows, and return the exit status."""
         exit_code = None
         try:
-            while exit_code is None and await self._wait_at_gate():
+            has_position = self._config.position or await self._obtain_position()
+            while has_position and exit_code is None and await self._wait_at_gate():
                 exit_code = await self._run_node(self._directory.open_store())
         except (StoreError, ConfigError) as error:
             await self._stop_listening()
@@ -140,6 +151,34 @@ class _Server:
         await self._stop_listening()
         log.info("stopped", extra={"event": "stopped"})
         return exit_code or 0
+
+    async def _obtain_position(self) -> bool:
+        """Take the position from the store or the leader. Return false if the node must stop."""
+        position = startup.stored_position(self._config.data_dir) or await self._join()
+        self._config = self._config.at_position(position)
+        self._directory.assign_position(position)
+        return position != 0
+
+    async def _join(self) -> int:
+        """Wait for admission, and return the position, or 0 if the node must stop."""
+        # A node that refuses its directory must do so before it has changed the cluster.
+        with startup_errors(self._config.data_dir):
+            self._lifecycle.load(await asyncio.to_thread(self._directory.inspect))
+
+        def report(reason: str) -> None:
+            self._reject_clients(
+                error=lambda: health.not_ready(f"Waiting to join through {reason}")
+            )
+
+        report(", ".join(map(str, self._config.join_addrs)))
+        await self._clients.listen(self._http_socket, self._server_ssl)
+        join_task = asyncio.create_task(request_position(self._config, self._client_ssl, report))
+        tasks = join_task, asyncio.create_task(self._stop_event.wait())
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        return 0 if join_task.cancelled() else join_task.result()
 
     async def _wait_at_gate(self) -> bool:
         """Wait until the directory is usable. Return false if the node must stop instead."""
@@ -152,9 +191,9 @@ class _Server:
             secret=self._config.cluster_secret,
             client_ssl=self._client_ssl,
         )
-        self._reject_clients()
-        self._serve_peers(inquiries.accept)
-        await self._peers.listen(self._raft_socket, self._server_ssl)
+        self._reject_clients(self._serve_peers({LINK_PATH: inquiries.accept}))
+        peer_server = self._clients if self._config.has_one_port else self._peers
+        await peer_server.listen(self._raft_socket, self._server_ssl)
         bootstrap_s = loop.time() + SURVEY_S
 
         def is_usable(lifecycle: Lifecycle) -> bool:
@@ -175,14 +214,28 @@ class _Server:
         finally:
             readiness_task.cancel()
 
-    def _reject_clients(self) -> None:
-        routes = gate.waiting_routes(self._common_metrics)
-        error = partial(gate.waiting_error, self._lifecycle)
+    def _reject_clients(
+        self, peer_routes: Sequence[Route] = (), error: Callable[[], ApiError] | None = None
+    ) -> None:
+        routes = (*gate.waiting_routes(self._common_metrics), *peer_routes)
+        error = error or partial(gate.waiting_error, self._lifecycle)
         self._clients.serve(Api(NAME, routes, Metrics(), tokens=self._tokens, fallback_error=error))
 
-    def _serve_peers(self, accept: StreamHandler) -> None:
-        route = Route("GET", LINK_PATH, accept, "", None, streams=True)
-        self._peers.serve(Api(NAME, (route,), Metrics(), fallback_error=_wrong_port_error))
+    def _serve_peers(self, handlers: dict[str, StreamHandler]) -> Sequence[Route]:
+        """Serve handlers by path on the Raft port. Return the routes to add to the client port.
+
+        A node with two ports accepts peers on both, because nodes with `--addr` know only its
+        client address. Without a cluster secret, that would let clients bypass the tokens.
+        """
+        config = self._config
+        routes = [
+            Route("GET", path, handler, "", None, streams=True)
+            for path, handler in handlers.items()
+        ]
+        if config.has_one_port:
+            return routes
+        self._peers.serve(Api(NAME, routes, Metrics(), fallback_error=_wrong_port_error))
+        return routes if config.cluster_secret or self._tokens is None else ()
 
     async def _stop_listening(self) -> None:
         if not self._clients.is_stopping:
@@ -206,8 +259,9 @@ class _Server:
             lifecycle=self._lifecycle,
         )
         proxy, forwarder = PeerProxy(node.peer_urls, self._client_ssl), Forwarder(self._client_ssl)
-        self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder))
-        self._serve_peers(links.accept)
+        joins = JoinListener(config, node.admission.admit)
+        peer_routes = self._serve_peers({LINK_PATH: links.accept, JOIN_PATH: joins.accept})
+        self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder, peer_routes))
         node.start(links)
         await self._lifecycle.start(lambda: store.position, store.has_moved)
         await self._clients.listen(self._http_socket, self._server_ssl)
@@ -226,6 +280,7 @@ class _Server:
                 await proxy.close()
                 await forwarder.close()
                 # Close the peer links first, because the HTTP servers wait for their handlers.
+                await joins.stop()
                 await links.stop()
                 if exit_code is not None:
                     await self._stop_listening()
@@ -270,6 +325,7 @@ class _Server:
         events: EventHub,
         proxy: PeerProxy,
         forwarder: Forwarder,
+        peer_routes: Sequence[Route],
     ) -> Api:
         config, max_connections = self._config, self._clients.max_connections
         max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
@@ -283,21 +339,22 @@ class _Server:
             service_routes += (
                 raft_route(node.raft_observer, config.node_id, node.peer_urls, proxy),
             )
+        client_routes = health.with_common_routes(
+            node,
+            events,
+            StaticFiles("lock_manager.dashboard"),
+            service_routes,
+            "Lock manager",
+            __version__,
+            status_types=(NodeStatus,),
+            metrics_types=(NodeMetrics,),
+            warnings=config.token_warnings(config.http_addr),
+            current_warnings=node.warnings,
+            common_metrics=self._common_metrics,
+        )
         return Api(
             NAME,
-            health.with_common_routes(
-                node,
-                events,
-                StaticFiles("lock_manager.dashboard"),
-                service_routes,
-                "Lock manager",
-                __version__,
-                status_types=(NodeStatus,),
-                metrics_types=(NodeMetrics,),
-                warnings=config.token_warnings(config.http_addr),
-                current_warnings=node.warnings,
-                common_metrics=self._common_metrics,
-            ),
+            (*client_routes, *peer_routes),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=self._tokens,

@@ -57,6 +57,7 @@ class SimulatedCluster:
         nodes: The node that each machine runs, or ran last.
         refusals: The error messages of the nodes that could not start.
         peer_counts: The length of a node's `--peers`, by name, if it does not list all machines.
+        one_port_flags: The `--peers` or `--join` flag of each node that uses `--addr`, by name.
     """
 
     def __init__(self, loop: StreamLoop, root: Path, size: int = 3) -> None:
@@ -71,6 +72,7 @@ class SimulatedCluster:
         self.processes: dict[Machine, object] = {}  # The process of each of the `nodes`.
         self.refusals: list[str] = []
         self.peer_counts: dict[str, int] = {}
+        self.one_port_flags: dict[str, list[str]] = {}
         self.advertises_raft_addr = False
         self._originals: dict[Machine, Machine] = {}  # By clone.
         for _ in range(size):
@@ -103,31 +105,31 @@ class SimulatedCluster:
         (self.root / "tokens.new").write_text(json.dumps(entries), "utf-8")
         (self.root / "tokens.new").replace(self.root / "tokens.json")
 
-    async def _serve(self, machine: Machine) -> int:
-        host, name = self.host(machine), self._originals.get(machine, machine).name
+    def _address_flags(self, host: str, name: str) -> list[str]:
+        if name in self.one_port_flags:
+            return [f"--addr={host}:{HTTP_PORT}", *self.one_port_flags[name]]
         peer_count = self.peer_counts.get(name, len(self.machines))
         hosts = [f"{host.rpartition('.')[0]}.{index + 1}" for index in range(peer_count)]
         http_addrs = [
             self.advertised(number) if self.advertised else f"{peer}:{HTTP_PORT}"
             for number, peer in enumerate(hosts, 1)
         ]
-        config = parse(
-            [
-                f"--id={name}",
-                f"--raft_addr={host}:{RAFT_PORT}",
-                f"--http_addr={host}:{HTTP_PORT}",
-                f"--peers={','.join(f'{peer}:{RAFT_PORT}' for peer in hosts)}",
-                f"--peer_http_addrs={','.join(http_addrs)}",
-                f"--advertise_http_addr={http_addrs[hosts.index(host)]}",
-                f"--data_dir={machine.directory}",
-                "--insecure",
-                *self.flags,
-                *["--join"] * (name in self.joiners),
-                *[f"--advertise_raft_addr={host}:{RAFT_PORT}"] * self.advertises_raft_addr,
-            ],
-            {},
-        )
-        sockets = [cast(socket.socket, BoundSocket(host, port)) for port in (RAFT_PORT, HTTP_PORT)]
+        return [
+            f"--raft_addr={host}:{RAFT_PORT}",
+            f"--http_addr={host}:{HTTP_PORT}",
+            f"--peers={','.join(f'{peer}:{RAFT_PORT}' for peer in hosts)}",
+            f"--peer_http_addrs={','.join(http_addrs)}",
+            f"--advertise_http_addr={http_addrs[hosts.index(host)]}",
+            *["--join"] * (name in self.joiners),
+            *[f"--advertise_raft_addr={host}:{RAFT_PORT}"] * self.advertises_raft_addr,
+        ]
+
+    async def _serve(self, machine: Machine) -> int:
+        host, name = self.host(machine), self._originals.get(machine, machine).name
+        flags = [f"--id={name}", f"--data_dir={machine.directory}", "--insecure"]
+        config = parse([*flags, *self._address_flags(host, name), *self.flags], {})
+        ports = config.raft_addr.port, HTTP_PORT
+        sockets = [cast(socket.socket, BoundSocket(host, port)) for port in ports]
         tokens_file = self.root / "tokens.json"
         tokens = Tokens.load(tokens_file, server.NAME) if tokens_file.exists() else None
         try:
@@ -135,7 +137,9 @@ class SimulatedCluster:
             if "store" in inspect.signature(server.serve).parameters:  # The source of 0.4.0.
                 addresses = str(config.raft_addr), str(config.public_http_addr)
                 owner = Owner(config.node_id, config.position, *addresses)
-                arguments.insert(0, Store.open(config.data_dir, owner, has_peers=len(hosts) > 1))
+                arguments.insert(
+                    0, Store.open(config.data_dir, owner, has_peers=len(config.peers) > 1)
+                )
             return await server.serve(config, *arguments)
         except (StoreError, ConfigError) as error:
             self.refusals.append(str(error))

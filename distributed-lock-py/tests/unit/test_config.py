@@ -44,7 +44,7 @@ def test_readme_flags_give_expected_defaults() -> None:
         ({"id": "../x"}, "--id"),
         ({"id": ""}, "--id"),
         ({"raft_addr": "7000"}, "--raft_addr"),
-        ({"raft_addr": "http://127.0.0.1:7000"}, "--raft_addr"),
+        ({"raft_addr": "https://127.0.0.1:7000"}, "--raft_addr"),
         ({"http_addr": "127.0.0.1:0"}, "--http_addr"),
         ({"http_addr": "127.0.0.1:99999"}, "--http_addr"),
         ({"peers": "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"}, "--peers"),
@@ -55,7 +55,7 @@ def test_readme_flags_give_expected_defaults() -> None:
             "--peer_http_addrs",
         ),
         (
-            {"peer_http_addrs": "127.0.0.1:8000,127.0.0.1:7001,127.0.0.1:8002"},
+            {"peer_http_addrs": "127.0.0.1:8000,127.0.0.1:7002,127.0.0.1:8002"},
             "have an address in common",
         ),
         ({"heartbeat_ms": "0"}, "--heartbeat_ms"),

@@ -19,7 +19,7 @@ class Routing:
     """This node's role as the HTTP API sees it.
 
     Attributes:
-        has_pinned_peer: Whether the node was started with `--peer_cert`.
+        has_pinned_peer: Whether the node was started with `--peer_cert` or `--tls_ca`.
     """
 
     def __init__(self, config: Config, state: PairState, tls: Tls) -> None:
@@ -27,7 +27,7 @@ class Routing:
         self._state = state
         self._tls = tls
         self._peer_header = public_url.PeerHeader(config, tls)
-        self.has_pinned_peer = bool(config.peer_certs)
+        self.has_pinned_peer = bool(config.peer_certs or config.tls_ca)
 
     @property
     def peer_id(self) -> str:

@@ -7,11 +7,11 @@ the certificate names.
 
 from __future__ import annotations
 
-import ipaddress
 import socket
 from collections.abc import Sequence
 
 from secure_store.config import Address, Config
+from secure_store.transport.hosts import covers, is_ip_address
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.http.errors import Headers
@@ -60,34 +60,18 @@ class PeerHeader:
         return self._headers
 
 
-def covers(certificate_hosts: Sequence[str], host: str) -> bool:
-    """Return whether a certificate with these alternative names is valid for `host`."""
-    if _is_ip_address(host):
-        return str(ipaddress.ip_address(host)) in certificate_hosts
-    name = host.lower()
-    return name in certificate_hosts or f"*.{name.partition('.')[2]}" in certificate_hosts
-
-
 def _choose_host(address: Address, hosts: Sequence[str], other_hosts: Sequence[str]) -> str | None:
     """Return a host from a node's certificate to replace its IP address, or None.
 
     A host that the other node's certificate also names does not identify this node.
     """
-    if not _is_ip_address(address.host):
+    if not is_ip_address(address.host):
         return None  # The operator has chosen this name.
     for host in hosts:
         is_loopback = Address(host, address.port).is_loopback
         if address.is_loopback if is_loopback else not ("*" in host or host in other_hosts):
             return host
     return None
-
-
-def _is_ip_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _parse(url: str) -> Address:

@@ -1,6 +1,6 @@
 """TLS contexts, certificate pinning and certificate generation.
 
-A node uses one certificate for clients and for its peer. Peers do not rely on a certificate
+A node uses one certificate for clients and for its peer. Peers need no certificate
 authority. Each node pins the set of certificates that its peer may present. By default, a node pins
 its own certificate, because both nodes share one in the README's walkthrough. During a renewal,
 both the old and the new certificate are pinned.
@@ -8,6 +8,9 @@ both the old and the new certificate are pinned.
 OpenSSL verifies the chain up to a pinned certificate, which may be the leaf itself. The leaf is
 then compared with the pins. Host names are not checked, because a pin is stricter and the
 walkthrough's certificate contains no name.
+
+With `--tls_ca` and no pins, OpenSSL verifies the chain up to that authority instead. The leaf must
+then name the peer's host, so that the witness and other holders of its certificates are rejected.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 from cryptography.x509.oid import NameOID
 
 from secure_store.config import Address, ConfigError, command_line
+from secure_store.transport.hosts import covers
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
     load_certificate,
@@ -68,6 +72,14 @@ class TlsSettings(Protocol):
         """The certificates to pin. If there are none, `cert` is pinned."""
 
     @property
+    def tls_ca(self) -> Path | None:
+        """The authorities to trust instead of `cert`, if there are no `peer_certs`."""
+
+    @property
+    def trusted_hosts(self) -> tuple[str, ...]:
+        """The hosts, one of which a certificate from `tls_ca` must name."""
+
+    @property
     def tls_min(self) -> str:
         """Either "1.2" or "1.3"."""
 
@@ -82,6 +94,17 @@ class ServerTlsSettings(TlsSettings, Protocol):
     @property
     def make_cert(self) -> bool:
         """Whether the certificate may be generated."""
+
+
+class LinkTlsSettings(NamedTuple):
+    """The `TlsSettings` of a link that trusts other certificates than the node's listener does."""
+
+    cert: Path
+    key: Path
+    peer_certs: tuple[Path, ...]
+    tls_ca: Path | None
+    trusted_hosts: tuple[str, ...]
+    tls_min: str
 
 
 class _Contexts(NamedTuple):
@@ -145,8 +168,13 @@ class Tls:
         return self._contexts.pin_expiry_s
 
     def is_peer(self, certificate: bytes | None) -> bool:
-        """Return whether a DER certificate, already verified by OpenSSL, is pinned."""
-        return certificate is not None and sha256(certificate).digest() in self._contexts.pins
+        """Return whether a DER certificate, already verified by OpenSSL, is the peer's."""
+        if certificate is None:
+            return False
+        if _authority_files(self._config):
+            hosts = _alternative_names([x509.load_der_x509_certificate(certificate)])
+            return any(covers(hosts, host) for host in self._config.trusted_hosts)
+        return sha256(certificate).digest() in self._contexts.pins
 
     def reload_if_changed(self) -> bool:
         """Reload the certificate files if they have changed, and return whether they had.
@@ -180,15 +208,23 @@ async def reload_certificates(tls: Tls, on_reloaded: Callable[[], None] = lambda
                 log.error("keeping the old certificate: %s", e, extra={"event": "reload_failed"})
 
 
+def _authority_files(config: TlsSettings) -> tuple[Path, ...]:
+    """Return the file of `--tls_ca` if it is in effect. Pins take precedence."""
+    return (config.tls_ca,) if config.tls_ca and not config.peer_certs else ()
+
+
 def _load(config: TlsSettings) -> _Contexts:
     """Build the contexts from the configured files, or raise `ConfigError`."""
     file_stamp = _file_stamp(config)
-    pins = _load_pins(config)
+    authorities = [each for path in _authority_files(config) for each in _read_certificates(path)]
+    pins = {} if authorities else _load_pins(config)
+    trusted = authorities or [x509.load_der_x509_certificate(der) for der in pins.values()]
+    trusted_der = b"".join(each.public_bytes(serialization.Encoding.DER) for each in trusted)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_OPTIONAL
     client, anonymous = (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
     for context in (client, anonymous):
-        context.check_hostname = False  # The certificate is pinned instead.
+        context.check_hostname = bool(authorities)  # A pin is stricter than a name.
         context.verify_mode = ssl.CERT_REQUIRED
         context.set_alpn_protocols([NODE_PROTOCOL, "http/1.1"])
     for context in (server, client, anonymous):
@@ -201,19 +237,18 @@ def _load(config: TlsSettings) -> _Contexts:
             problem := _load_key_pair(context, config.cert, config.key)
         ):
             raise ConfigError(f"--cert/--key: {config.cert} and {config.key}: {problem}")
-        context.load_verify_locations(cadata=b"".join(pins.values()))
+        context.load_verify_locations(cadata=trusted_der)
     own_hosts = certificate_hosts(config.cert)
-    pinned = [x509.load_der_x509_certificate(der) for der in pins.values()]
     return _Contexts(
         server,
         client,
         anonymous,
         pins,
         own_hosts,
-        _alternative_names(pinned),
+        config.trusted_hosts if authorities else _alternative_names(trusted),
         file_stamp,
         _earliest_expiry_s(_read_certificates(config.cert)),
-        _earliest_expiry_s(pinned),
+        _earliest_expiry_s(trusted),
     )
 
 
@@ -241,7 +276,7 @@ def _alternative_names(certificates: Iterable[x509.Certificate]) -> tuple[str, .
 def _file_stamp(config: TlsSettings) -> tuple[object, ...]:
     """Return a value that changes whenever a certificate file is modified or replaced."""
     stamps: list[object] = []
-    for path in (config.cert, config.key, *config.peer_certs):
+    for path in (config.cert, config.key, *config.peer_certs, *_authority_files(config)):
         try:
             info = path.stat()
         except OSError as e:

@@ -7,11 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, Address, ConfigError
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, TLS_CA_HELP, Address, ConfigError
 from secure_store.vendor.nodekit.config import addresses, settings
 from secure_store.vendor.nodekit.config.settings import (
     LOG_LEVEL,
     REQUIRE_PREPARED_HELP,
+    existing_file,
     one_of,
     path,
     setting,
@@ -30,8 +31,10 @@ def _parse_node(text: str) -> tuple[str, Address]:
     node_id, _, url = text.partition("=")
     if not (node_id and url):
         raise ValueError(f"expected ID=https://host:port, got {text!r}")
-    address = url.removeprefix("https://").removesuffix("/")
-    return node_id, addresses.parse_advertised_address(address)
+    address = addresses.parse_advertised_address(url)
+    if address.scheme == "http":
+        raise ValueError(f"expected ID=https://host:port, got {text!r}: the store always uses TLS")
+    return node_id, address
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +42,9 @@ class WitnessConfig:
     """The validated settings of a witness. Each `setting` field is a command-line flag."""
 
     addr: Address = setting(addresses.parse_address, "Address (host:port) to listen on.")
+    peers: tuple[Address, ...] = setting(
+        addresses.parse_addresses, "The nodes' --peers, which --tls_ca requires.", default=()
+    )
     data_dir: Path = setting(
         path, "Directory for the witness's record.", default=Path("data", "witness")
     )
@@ -48,8 +54,18 @@ class WitnessConfig:
         "PEM certificate. On a loopback address, the default file is generated if it is missing.",
         default=None,
         default_text=DEFAULT_CERT,
+        flag="tls_cert",
+        aliases=("cert",),
     )
-    key: Path = setting(path, "PEM private key for --cert.", default=None, default_text=DEFAULT_KEY)
+    key: Path = setting(
+        path,
+        "PEM private key for --tls_cert.",
+        default=None,
+        default_text=DEFAULT_KEY,
+        flag="tls_key",
+        aliases=("key",),
+    )
+    tls_ca: Path | None = setting(existing_file, TLS_CA_HELP, default=None)
     make_cert: bool = False  # Whether the certificate may be generated if both files are missing.
     peer_certs: tuple[Path, ...] = setting(
         path,
@@ -78,6 +94,9 @@ class WitnessConfig:
     tls_min: str = "1.3"  # The nodes always support it.
 
     def __post_init__(self) -> None:
+        settings.check_schemes(self, "https")
+        if self.tls_ca and not (self.peers or self.peer_certs):
+            raise ConfigError("--tls_ca requires --peers, which names the hosts to accept")
         # Fill in the derived defaults through `vars`, because the dataclass is frozen.
         values = vars(self)
         values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None
@@ -87,6 +106,11 @@ class WitnessConfig:
             self._check_relay(self.relay_addr)
         elif self.nodes:
             raise ConfigError("--node requires --relay_addr")
+
+    @property
+    def trusted_hosts(self) -> tuple[str, ...]:
+        """The hosts for which `--tls_ca` must have issued the nodes' certificates."""
+        return tuple(peer.host for peer in self.peers)
 
     def _check_relay(self, relay_addr: Address) -> None:
         if len(dict(self.nodes)) != 2 or len(self.nodes) != 2:

@@ -17,19 +17,23 @@ def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator
     yield from config.token_warnings(config.http_addr)
     if len(config.peers) == 1:
         return
-    for kind, listen_addr, public_addr, host, peer_addrs in (
+    ports = (
         ("raft", config.raft_addr, config.public_raft_addr, raft_host, config.peers),
         ("http", config.http_addr, config.public_http_addr, http_host, config.peer_http_addrs),
+    )
+    for kind, listen_addr, public_addr, host, peer_addrs in (
+        ports[:1] if config.has_one_port else ports
     ):
+        flag = config.listen_flag(kind)
         if ipaddress.ip_address(host).is_loopback and not listen_addr.is_loopback:
             yield (
-                f"--{kind}_addr: {listen_addr.host} resolves to the loopback address {host}, which "
+                f"{flag}: {listen_addr.host} resolves to the loopback address {host}, which "
                 "other machines cannot reach: use a network address"
             )
         if public_addr.is_wildcard:
             yield (
-                f"--{kind}_addr: other machines cannot connect to {public_addr}: set "
-                f"--advertise_{kind}_addr"
+                f"{flag}: other machines cannot connect to {public_addr}: set "
+                f"{config.advertise_flag(kind)}"
             )
         loopback_peers = [
             str(address)
@@ -50,9 +54,10 @@ def _peers_flag(kind: str) -> str:
 def unlisted_member_warnings(config: Config, configuration: Configuration) -> list[str]:
     """Return a warning if `--peers` omits members, without which an empty node would bootstrap."""
     names = [each.name for each in configuration.members if each.node_id > len(config.peers)]
-    if not names:
+    if not names or config.join_addrs:
         return []
+    flags = "it" if config.has_one_port else "it and --peer_http_addrs"
     return [
-        f"--peers omits {', '.join(names)}. Update it and --peer_http_addrs, or this node could "
+        f"--peers omits {', '.join(names)}. Update {flags}, or this node could "
         "form a second cluster after losing its disk"
     ]

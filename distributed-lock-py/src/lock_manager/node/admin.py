@@ -11,7 +11,10 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from lock_manager.api.backup import choose_token_floor
 from lock_manager.api.errors import NotLeaderError
@@ -22,6 +25,7 @@ from lock_manager.core.raft.tracker import PeerState
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import leadership_lost_error
 from lock_manager.node.upgrade_gate import UpgradeGate
+from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
@@ -148,6 +152,23 @@ class AdminOperations:
         member = Member(node_id=position, name=name, raft_addr=raft_addr, http_addr=http_addr)
         await self._commit_change(lambda: self._core.add(member))
         return position
+
+    async def record_addresses(self) -> None:
+        """Commit the addresses that only `--peers` contains, for a node that lacks that flag."""
+        self._require_leader()
+        for member in self._core.configuration.members:
+            if not (member.raft_addr and member.http_addr):
+                await self._commit_change(partial(self._propose_addresses, member.node_id))
+
+    def _propose_addresses(self, position: int) -> Accepted | Rejected:
+        member = self._core.configuration.get(position)
+        if member is None:
+            return Rejected(RejectReason.UNKNOWN_MEMBER)
+        raft_addr, http_addr = self._directory.raft_addr(member), self._directory.http_addr(member)
+        if any(not addr or parse_address(addr).is_wildcard for addr in (raft_addr, http_addr)):
+            detail = f"{member.name} has no address to connect to. Restart it with --advertise_addr"
+            raise ApiError(409, "Not possible now", detail=detail)
+        return self._core.update(replace(member, raft_addr=raft_addr, http_addr=http_addr))
 
     async def remove(self, name: str, *, force: bool = False) -> int:
         """Remove a node, and return its former position once the change is committed.

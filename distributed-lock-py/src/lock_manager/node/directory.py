@@ -21,6 +21,7 @@ from lock_manager.storage.directory import SALVAGED_FILE, WAL_FILE, store_paths
 from lock_manager.storage.identity import SERVICE
 from lock_manager.storage.loading import startup_errors
 from lock_manager.vendor.nodekit.client import admin_client
+from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from lock_manager.vendor.nodekit.lifecycle.set_aside import set_aside
@@ -82,13 +83,29 @@ class NodeDirectory:
         self._remedy = NEEDS_MAJORITY
         if len(self._config.peers) == 1 and inspection.condition is not Condition.INTACT:
             self._remedy = startup.remedy_without_peers(path, self._owner)
+        if inspection.condition is Condition.INTACT and not self._config.has_peers_flag:
+            self._require_stored_addresses()
         return inspection
+
+    def _require_stored_addresses(self) -> None:
+        for member in self._configuration.members:
+            if member.node_id != self._config.position and not member.raft_addr:
+                raise ConfigError(
+                    f"--peers is required, because {self._config.data_dir} belongs to a cluster "
+                    f"with {member.name}, whose address it does not contain"
+                )
+
+    def assign_position(self, position: int) -> None:
+        """Set the position of a node with `--join=ADDR`."""
+        self._config = self._config.at_position(position)
+        self._owner = msgspec.structs.replace(self._owner, position=position)
 
     def peer_urls(self) -> set[str]:
         """Return the Raft URLs of the other nodes, from the flags and from the inspected log."""
         config = self._config
         addresses = [
             *enumerate(map(str, config.peers), 1),
+            *((0, str(addr)) for addr in config.join_addrs if addr != config.public_raft_addr),
             *((member.node_id, member.raft_addr) for member in self._configuration.members),
         ]
         return {

@@ -72,6 +72,7 @@ from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import unlisted_member_warnings
 from lock_manager.node.admin import TRANSFER_TIMEOUT_S, AdminOperations
+from lock_manager.node.admission import Admission
 from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.early_snapshots import EarlySnapshotPacer
@@ -215,6 +216,7 @@ class LockNode:
             last_token=lambda: self._machine.table.last_token,
             highest_known_token=self._highest_known_token,
         )
+        self.admission = Admission(self._core, self._directory, self.admin)
         self.raft_observer = (
             RaftObserver(self._core, self._reporter.name, self._now_ms)
             if config.classroom

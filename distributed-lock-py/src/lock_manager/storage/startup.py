@@ -11,10 +11,11 @@ import msgspec
 
 from lock_manager.core.raft import RestoredState
 from lock_manager.storage import directory
+from lock_manager.storage.commit_counter import read_commit_count
 from lock_manager.storage.database import Database
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE
 from lock_manager.storage.disk_reserve import DiskReserve
-from lock_manager.storage.errors import StoreError
+from lock_manager.storage.errors import CorruptStoreError, StoreError
 from lock_manager.storage.identity import SERVICE, Identity, Owner
 from lock_manager.storage.inspection import (
     StoreInspection,
@@ -52,6 +53,16 @@ def inspect_for(path: Path, owner: Owner) -> StoreInspection:
             DiskReserve(path).release_for_startup()
             _install_staged_store(path)
     return inspect_store(path)
+
+
+def stored_position(path: Path) -> int:
+    """Return the position to which the directory is bound, or 0 if it has none."""
+    with startup_errors(path):
+        try:
+            identity = read_identity(path)
+        except CorruptStoreError:
+            return 0  # The inspection reports it.
+        return identity.owner.position if identity and read_commit_count(path) != 0 else 0
 
 
 def open_database(path: Path, owner: Owner) -> tuple[Database, StoreContents]:
