@@ -17,6 +17,7 @@ class Config(settings.NodeConfig):
     addr: Address = setting(parse_address, "Address (host:port) for clients and peers.")
     capacity: int = setting(settings.positive_int, "Maximum number of lines.", default=1024)
     dial: tuple[str, ...] = setting(str, "May be repeated.", many=True)
+    color: str = setting(str, "Has two names.", default="", aliases=("tint",), bare_value="auto")
 
 
 def load(*argv: str, **environ: str) -> Config:
@@ -49,6 +50,17 @@ def test_flag_overrides_variable_which_overrides_default() -> None:
     assert load("--capacity=6", "--capacity=7", CACHE_CAPACITY="5").capacity == 7
     assert load(CACHE_CAPACITY="").capacity == 1024
     assert load("--dial=a", "--dial", "b").dial == ("a", "b")
+
+
+def test_alias_works_as_flag_and_as_variable() -> None:
+    assert load("--tint=red", CACHE_COLOR="blue").color == load(CACHE_TINT="red").color == "red"
+    with pytest.raises(ConfigError, match="CACHE_COLOR and CACHE_TINT"):
+        load(CACHE_TINT="red", CACHE_COLOR="blue")
+
+
+def test_value_can_be_optional() -> None:
+    assert load("--color").color == load("--color", "--insecure").color == "auto"
+    assert load("--color", "red").color == "red"
 
 
 def test_boolean_flag_needs_no_value() -> None:

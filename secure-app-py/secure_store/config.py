@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from secure_store.core.messages import Mode
+from secure_store.core.messages import Mode, Role
 from secure_store.vendor.nodekit.config import addresses, settings
 from secure_store.vendor.nodekit.config.address_settings import (
     addr_setting,
@@ -244,6 +244,13 @@ class Config:
         index = find_own_index(self.peers, public_addr, self.addr)
         if len(self.peers) == 2:
             vars(self)["primary" if index else "replica"] = f"https://{self.peers[1 - index]}"
+
+    @property
+    def initial_role(self) -> Role:
+        """The role that the flags give this node in a new cluster, if they name another node."""
+        if self.replica:
+            return Role.PRIMARY
+        return Role.REPLICA if self.primary else Role.UNJOINED
 
     @property
     def trusted_hosts(self) -> tuple[str, ...]:

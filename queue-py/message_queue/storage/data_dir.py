@@ -26,7 +26,14 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _describe_mismatch(stored: Identity, identity: Identity) -> str | None:
-    return None if stored == identity else f"belongs to {stored}, not to {identity}"
+    if stored == identity:
+        return None
+    hint = (
+        ": use the --peers, --replication_factor and --virtual_nodes of its first start. If the "
+        "cluster has never been ready, restart all nodes with empty directories instead"
+    )
+    mismatch = f"belongs to {stored}, not to {identity}"
+    return mismatch + hint if stored.node_id == identity.node_id else mismatch
 
 
 def check_identity(path: Path, stored: Identity, identity: Identity) -> None:

@@ -252,6 +252,11 @@ class PeerTransport(Generic[M]):
             return f"it belongs to cluster {hello.cluster}, this node to {self._me.cluster}"
         if self._has_left(hello.position):
             return _left_reason(hello.position)
+        if hello.position == self._me.position:
+            return (
+                f"{hello.node_id!r} and {self._me.node_id!r} both claim position {hello.position}: "
+                "--peers must have the same order on every node"
+            )
         if hello.position not in self._urls and not self._may_be_new(hello.position):
             return f"it claims the unknown position {hello.position}"
         known_id = self._known_ids.setdefault(hello.position, hello.node_id)

@@ -11,7 +11,7 @@ from secure_store.core.effects import DurableState, Standing, StandingChanged
 from secure_store.core.messages import FOREIGN_CLUSTER, Role
 from secure_store.core.unverified_copy import OUTDATED
 from secure_store.node.engine import Engine
-from secure_store.node.proof import LogFacts, find_gap, find_peer
+from secure_store.node.proof import LogFacts, find_gap, find_peer, read_facts
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.storage.inspection import StoredData, describe_log
 from secure_store.vendor.nodekit.lifecycle.decision import find_duplicate
@@ -49,6 +49,7 @@ class Directory:
         self.stored = StoredData(Inspection(Condition.UNREADABLE))
         self.has_earlier_peer = False
         self._has_met_peer = False
+        self._order_problem: str | None = None  # See `confirm_peer_order`.
         self._config = config
         self._engine: Engine | None = None
         # The last decided record with which any process has seen this node while it is not intact.
@@ -81,6 +82,33 @@ class Directory:
         if is_new and not any(peer.cluster_id for peer in lifecycle.running_peers()):
             return None
         return lifecycle.not_ready_reason
+
+    def confirm_peer_order(self) -> bool:
+        """Return whether `--peers` allows an empty node to open, and update the lifecycle.
+
+        Two nodes that are each first in their own list would form two clusters. The first node
+        therefore waits for the report of the second.
+        """
+        self._order_problem = self._find_order_problem()
+        self.lifecycle.may_bootstrap = self._config.primary is None and not self._order_problem
+        self.lifecycle.refresh()
+        return self._order_problem is None
+
+    def _find_order_problem(self) -> str | None:
+        config, peer = self._config, find_peer(self.lifecycle.running_peers())
+        if self.lifecycle.condition is not Condition.EMPTY or self.has_earlier_peer:
+            return None
+        if peer is None:
+            return config.replica and (
+                f"The node is waiting for {config.replica}. Start that node, and check that the "
+                "two trust each other's certificates"
+            )
+        if not peer.cluster_id and read_facts(peer).initial_role is config.initial_role:
+            return (
+                f"{peer.member} has the same place in its list: --peers must have the same order "
+                "on both nodes"
+            )
+        return None
 
     # A running node
 
@@ -144,7 +172,13 @@ class Directory:
 
     def _log_facts(self) -> LogFacts:
         state, position = self._state, self.stored.inspection.position
-        facts = LogFacts(state.role, state.epoch, position, state.confirmed_in_step)
+        facts = LogFacts(
+            state.role,
+            state.epoch,
+            position,
+            state.confirmed_in_step,
+            initial_role=self._config.initial_role,
+        )
         if self._engine is not None:
             running = self._engine.state
             facts = msgspec.structs.replace(
@@ -156,6 +190,8 @@ class Directory:
         return facts
 
     def _find_missing_proof(self, reports: Sequence[Report]) -> str | None:
+        if self._order_problem:
+            return self._order_problem
         state, condition, peer = self._state, self.lifecycle.condition, find_peer(reports)
         is_damaged, marker = condition is Condition.DAMAGED, self.stored.marker
         for report in reports:

@@ -26,6 +26,7 @@ class LogFacts(msgspec.Struct, frozen=True):
     is_in_step: bool = False  # On a replica: `DurableState.confirmed_in_step`.
     has_damaged_rows: bool = False
     last_record_epoch: int = 0  # It is 0 until the node has opened its database.
+    initial_role: Role = Role.UNJOINED  # The role that the node's flags give it in a new cluster.
 
 
 def read_facts(report: Report) -> LogFacts:

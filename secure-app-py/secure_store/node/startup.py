@@ -156,6 +156,8 @@ class Startup:
     def _is_usable(self, lifecycle: Lifecycle) -> bool:
         """Return whether to proceed. An outdated node opens, so that it can be promoted."""
         self._directory.has_earlier_peer = bool(self._inquiries.without_reports)
+        if len(self._config.peers) > 1 and not self._directory.confirm_peer_order():
+            return False
         if lifecycle.condition is Condition.DAMAGED:
             return lifecycle.state is State.REPAIRING
         return lifecycle.state not in (State.REFUSED, State.RETRYING)

@@ -120,9 +120,9 @@ def test_invalid_stored_ring_is_rejected(tmp_path: Path) -> None:
             initial_assignment(initial_config)
 
 
-def test_peers_or_join_is_required(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="--peers"):
-        config(tmp_path)
+def test_node_without_peers_or_join_is_a_cluster_of_one(tmp_path: Path) -> None:
+    settings = config(tmp_path)
+    assert (settings.peers, settings.position) == ((settings.addr,), 0)
 
 
 async def test_join_is_retried_until_admitted(tmp_path: Path) -> None:
