@@ -86,7 +86,7 @@ wheels: ## Check that all requirements have wheels for each supported platform a
 
 shell: ## Check the shell scripts with shellcheck, which is installed from PyPI if it is missing.
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
-	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/run
+	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/run nodekit/deployment/templates/*.sh deploy/tests/*.sh
 
 workflows: ## Check the GitHub Actions workflow. This needs actionlint.
 	actionlint

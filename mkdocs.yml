@@ -115,6 +115,7 @@ nav:
           - deploy/README.md
           - Monitoring: deploy/monitoring.md
           - Runbook: deploy/runbook.md
+          - Three machines: deploy/machines.md
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md

@@ -1,4 +1,4 @@
-"""Copy nodekit into the `vendor/` directories of the other packages.
+"""Copy nodekit into the `vendor/` directories of the other packages, and write their systemd units.
 
 `make nodekit` runs this script.
 """
@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 from pathlib import Path
+
+from nodekit_modules import units
 
 ROOT = Path(__file__).resolve().parents[1]
 NODEKIT_DIR = ROOT / "nodekit"
@@ -43,6 +45,16 @@ def expected_copies() -> dict[Path, dict[Path, bytes]]:
     return {**copies, ROOT / "testkit" / "vendor": testkit_files}
 
 
+def expected_units() -> dict[Path, bytes]:
+    """Return the contents of the systemd units in the services' `deploy` directories."""
+    expected = {}
+    for package in map(Path, SERVICE_PACKAGES):
+        for subcommand in ("serve", "witness") if package.name == "secure_store" else ("serve",):
+            unit = units.Unit(package.name.replace("_", "-"), subcommand)
+            expected[ROOT / package.parts[0] / "deploy" / unit.file_name] = unit.format()
+    return expected
+
+
 def main() -> None:
     """Update the files of each copy that differ from the original."""
     for directory, expected in expected_copies().items():
@@ -52,6 +64,8 @@ def main() -> None:
         for name, content in expected.items() - current.items():
             (directory / name).parent.mkdir(parents=True, exist_ok=True)
             (directory / name).write_bytes(content)
+    for path, content in expected_units().items():
+        path.write_bytes(content)
 
 
 if __name__ == "__main__":

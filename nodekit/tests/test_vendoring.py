@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from vendor_nodekit import NODEKIT_DIR, expected_copies, shipped_files
+from vendor_nodekit import NODEKIT_DIR, expected_copies, expected_units, shipped_files
 
 MODULES = sorted(NODEKIT_DIR / name for name in shipped_files(NODEKIT_DIR) if name.suffix == ".py")
 
@@ -16,6 +16,11 @@ def test_vendored_copies_match_the_original() -> None:
     for directory, expected in expected_copies().items():
         differences = shipped_files(directory).items() ^ expected.items()
         assert not {str(directory / name) for name, _ in differences}, "run `make nodekit`"
+
+
+def test_units_match_the_template() -> None:
+    for path, expected in expected_units().items():
+        assert path.read_bytes() == expected, "run `make nodekit`"
 
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda path: path.stem)

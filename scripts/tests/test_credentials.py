@@ -85,7 +85,7 @@ async def test_node_follows_the_manuals_without_a_restart(service: str, tmp_path
         run_shell(service, shell_commands("deploy/tokens.md", "Add or revoke a token"), tmp_path)
         os.kill(cluster.nodes[0].pid, signal.SIGHUP)
         await until(has_reloaded)
-        assert await status_for("ops") == 200
+        assert await status_for("admin") == 200
 
 
 @pytest.mark.skipif(namespaces_unavailable() is not None, reason=str(namespaces_unavailable()))

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+from nodekit.deployment.plan import DEFAULT_PORT
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import HttpClient, Reply, until, unverified_tls_context
 from testkit.fixtures.clusters import LiveCluster
@@ -63,15 +64,10 @@ async def test_metrics_follow_prometheus_conventions(service: str, tmp_path: Pat
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_prometheus_scrapes_the_ports_of_the_systemd_units() -> None:
+def test_prometheus_scrapes_the_default_port_of_init() -> None:
     configuration = (ROOT / "deploy/prometheus.yml").read_text("utf-8")
     jobs = dict(re.findall(r"job_name: (\S+).*?targets: \[\"[\d.]+:(\d+)", configuration, re.S))
-    units = {
-        path.name.partition("@")[0]: re.findall(r"--(?:http_)?addr=[\d.]+:(\d+)", text)[0]
-        for path in ROOT.glob("*/deploy/*@.service")
-        if (text := path.read_text("utf-8")) and "witness" not in path.name
-    }
-    assert jobs == units
+    assert list(jobs.values()) == [str(DEFAULT_PORT)] * 4
 
 
 def test_every_alert_has_a_severity_a_runbook_section_and_a_test() -> None:

@@ -250,7 +250,7 @@ async def set_up_pair(machine_a, machine_b):
     ((init, _),) = shell_commands("secure-app-py/docs/operating.md", "Set up a cluster")
     address_a, address_b = (await machine_a.run("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
     # Later steps restart the primary and expect it to keep its role, so this pair has no witness.
-    hosts = "store-a store-b --witness store-c"
+    hosts = "store-a store-b store-c"
     assert hosts in init
     output = await machine_a.run(init.replace(hosts, f"{address_a} {address_b}"))
     await machine_a.run(f"A=https://{address_a} B=https://{address_b}")

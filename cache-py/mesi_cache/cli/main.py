@@ -19,6 +19,7 @@ from mesi_cache.core.stored_form import unwrap_bytes
 from mesi_cache.errors import CacheError, CacheUnavailable, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal, token_commands
 from mesi_cache.vendor.nodekit.client.credentials import Token
+from mesi_cache.vendor.nodekit.deployment import init_command
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -56,6 +57,7 @@ main = commands.create_program(
     quorums.fetch_nodes,
 )
 doctor.add_to(main)
+init_command.add_to(main)
 token_commands.add_to(main)
 
 

@@ -24,6 +24,7 @@ from message_queue.client import (
 from message_queue.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
+from message_queue.vendor.nodekit.deployment import init_command
 from message_queue.vendor.nodekit.http.auth import Right
 from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
@@ -64,6 +65,7 @@ main = commands.create_program(
     _find_quorums,
     fetch_nodes,
 )
+init_command.add_to(main)
 token_commands.add_to(main, supports_names=True, sqs=True, rights=get_args(Right))
 
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import datetime
-import ipaddress
 import logging
 import ssl
 import stat
@@ -29,10 +28,8 @@ from typing import NamedTuple, Protocol
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
-from cryptography.x509.oid import NameOID
 
 from secure_store.config import Address, ConfigError, command_line
 from secure_store.transport.hosts import covers
@@ -41,11 +38,12 @@ from secure_store.vendor.nodekit.config.tls import (
     load_certificate,
     normalize_pem,
 )
-from secure_store.vendor.nodekit.system.files import FileLock, is_private, unlink, write_private
+from secure_store.vendor.nodekit.deployment.certificates import VALID_DAYS as VALID_DAYS
+from secure_store.vendor.nodekit.deployment.certificates import create_self_signed
+from secure_store.vendor.nodekit.system.files import FileLock, is_private
 
 log = logging.getLogger(__name__)
 
-VALID_DAYS = 825
 RELOAD_INTERVAL_S = 1.0
 # A node offers this ALPN protocol when it dials. The listener uses it only for log messages, to
 # distinguish a node's failed handshake from a client's.
@@ -382,48 +380,8 @@ def ensure_certificate(config: ServerTlsSettings) -> bool:
 
 
 def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = VALID_DAYS) -> None:
-    """Generate a self-signed P-256 certificate for localhost and `hosts`.
-
-    The key file gets mode 0600. The certificate is written last, so its existence implies that the
-    key exists. Existing files raise `FileExistsError`.
-    """
-    private_key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "secure-store")])
-    now = _now()
-    names = [_general_name(h) for h in dict.fromkeys(("localhost", "127.0.0.1", "::1", *hosts))]
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(private_key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(minutes=5))
-        .not_valid_after(now + datetime.timedelta(days=days))
-        .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(
-            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
-        )
-        # All generated certificates have the same subject. Without this extension, OpenSSL would
-        # accept only the first of them in a CA file.
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(private_key.public_key()),
-            critical=False,
-        )
-        .sign(private_key, hashes.SHA256())
-    )
-    pem = private_key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
-    write_private(key, pem)
-    try:
-        write_private(cert, certificate.public_bytes(serialization.Encoding.PEM))
-    except OSError:
-        unlink(key)  # A leftover key would block the next attempt.
-        raise
-    cert.chmod(0o644)
+    """Generate a self-signed certificate for localhost and `hosts`. See `KeyPair.save`."""
+    create_self_signed("secure-store", hosts, days).save(cert, key)
 
 
 def certificate_problems(path: Path) -> list[str]:
@@ -473,10 +431,3 @@ def key_problems(cert: Path, key: Path) -> list[str]:
 
 def _now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
-
-
-def _general_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)

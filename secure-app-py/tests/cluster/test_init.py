@@ -26,7 +26,8 @@ async def test_printed_commands_start_pair_that_fails_over(tmp_path: Path) -> No
         secret_files = [p for p in files_under(pair.root) if p.suffix in suffixes]
         assert all(map(is_private, [*secret_files, *pair.root.glob("*/tokens.json")]))
         witness_files = {p.name for p in (pair.root / "witness").iterdir() if p.is_file()}
-        assert witness_files == {"README.txt", "node.crt", "node.key", "nodes.crt"}
+        systemd_files = {"install.sh", "witness.env", "secure-store-witness.service"}
+        assert witness_files == {"README.txt", "node.crt", "node.key", "nodes.crt", *systemd_files}
 
         async with pair.client("relay") as browser:
             for origin, status in ((pair.urls["relay"], 200), ("https://other.example", 403)):
@@ -70,6 +71,7 @@ def test_relay_host_is_valid_for_both_nodes(tmp_path: Path) -> None:
     [
         ["a", "a"],
         ["a", "b", "--witness", "b:8000"],
+        ["a", "b", "c", "--witness=d"],
         ["a", "0.0.0.0"],
         ["a:0", "b"],
         ["", "b"],

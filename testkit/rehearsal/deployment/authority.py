@@ -17,10 +17,10 @@ class Authority:
     def __init__(self, workspace: Workspace, directory: Path) -> None:
         self._workspace = workspace
         self._directory = directory
-        directory.mkdir(parents=True)
 
     async def create(self) -> str:
         """Create or replace the authority's key, and return its certificate."""
+        self._directory.mkdir(parents=True, exist_ok=True)
         await self._workspace.run(
             f"{_REQUEST} -days 3650 -subj /CN=authority -keyout ca.key -out ca.crt "
             "-addext keyUsage=critical,keyCertSign",

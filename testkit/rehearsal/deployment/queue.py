@@ -27,10 +27,10 @@ class QueueService(QuorumService):
         self.sqs_key: dict[str, str] = {}
         self.revoked_sqs_keys: list[dict[str, str]] = []
 
-    async def install(self) -> None:
-        """Create Celery's access key in addition to the common setup."""
+    async def create_client_credentials(self) -> None:
+        """Create Celery's access key in addition to the tokens."""
         await self.create_sqs_key()
-        await super().install()
+        await super().create_client_credentials()
 
     async def create_sqs_key(self) -> None:
         """Add a new access key to the nodes' file."""

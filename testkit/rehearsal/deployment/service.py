@@ -72,8 +72,8 @@ class Service(ABC):
         return self.nodes
 
     def working_directory(self, node: Node) -> Path:
-        """Return the directory with a node's configuration."""
-        return self.directory
+        """Return the directory that `init` has created for a node, or the copy for a later one."""
+        return self.directory / "setup" / node.id
 
     def others(self, node: Node) -> list[Node]:
         """Return the members other than `node`."""

@@ -54,10 +54,6 @@ class StoreService(Service):
         """The names in a node's certificate: the proxy, and every machine that it can move to."""
         return ["localhost", *self.machines.hosts]
 
-    def working_directory(self, node: Node) -> Path:
-        """Return the directory that `init` has created for a node."""
-        return self.directory / "setup" / node.id
-
     def client_environment(self) -> dict[str, str]:
         """Return the variables that `init` prints, except for the token."""
         urls = ",".join(node.url for node in self.nodes)

@@ -31,7 +31,7 @@ async def renew_certificate(name: str, production: Production, rng: Random) -> N
     async with service.expect_log(TLS_RELOADED, service.nodes):
         await service.issue_certificate()
     for node in service.nodes:
-        await require_certificate(node, (service.directory / "node.crt").read_text())
+        await require_certificate(node, (service.working_directory(node) / "node.crt").read_text())
 
 
 async def replace_authority(name: str, production: Production, rng: Random) -> None:
@@ -65,12 +65,19 @@ async def replace_tokens(name: str, production: Production, rng: Random) -> None
 
 
 async def replace_cluster_secret(name: str, production: Production, rng: Random) -> None:
-    """Stop all nodes, and start them with another cluster secret."""
+    """Give every node the next cluster secret, and then remove the old one node by node."""
     service = production.quorum_services[name]
-    async with production.downtime(service):
-        await service.stop(*service.nodes)
-        service.create_cluster_secret()
-        service.start(*service.nodes)
+    secret = production.workspace.add_secret("a cluster secret", secrets.token_hex())
+    async with service.expect_log("All peers have the next cluster secret", service.nodes):
+        for node in service.nodes:
+            replace_file(service.working_directory(node) / "cluster.secret.next", secret)
+    service.cluster_secret = secret
+    restarted_node = rng.choice(service.nodes)
+    for node in service.nodes:
+        async with service.expect_log("reloaded the cluster secrets", [node]):
+            await service.run("mv cluster.secret.next cluster.secret", on=node)
+        if node is restarted_node:  # Open connections would hide a handshake that fails.
+            await service.restart(node)
 
 
 async def replace_sqs_key(production: Production, rng: Random) -> None:
@@ -108,7 +115,7 @@ async def renew_proxy_certificate(production: Production, rng: Random) -> None:
 _SERVICES: Final = ("lock", "queue", "cache")
 PROCEDURES: Final = [
     *steps_for_each(_SERVICES, renew_certificate, replace_authority, replace_tokens),
-    *steps_for_each(_SERVICES, replace_cluster_secret, may_stop_celery=True),
+    *steps_for_each(_SERVICES, replace_cluster_secret),
     *steps("queue", replace_sqs_key),
     *steps("cache", rotate_signing_key),
     *steps("all", renew_proxy_certificate),

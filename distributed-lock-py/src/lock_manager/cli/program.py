@@ -14,6 +14,7 @@ from lock_manager.client import LockClient, LockError, Misconfigured, Unavailabl
 from lock_manager.vendor.nodekit.cli import commands, dev_cluster, token_commands
 from lock_manager.vendor.nodekit.client import admin_client
 from lock_manager.vendor.nodekit.client.credentials import Token
+from lock_manager.vendor.nodekit.deployment import init_command
 
 RAFT_PORT_OFFSET = 50  # In a development cluster, from each node's HTTP port to its Raft port.
 MAX_DURATION_S = 365 * 86_400
@@ -50,6 +51,7 @@ main = commands.create_program(
     "A fault-tolerant lock service.",
     find_quorums,
 )
+init_command.add_to(main)
 token_commands.add_to(main)
 
 

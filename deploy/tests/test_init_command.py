@@ -1,0 +1,125 @@
+"""Tests of `init` that need no systemd. The secure store has further tests of its own."""
+
+import os
+import shlex
+import ssl
+import subprocess
+import sys
+from contextlib import ExitStack
+from importlib import import_module
+
+import pytest
+from click.testing import CliRunner
+from dotenv import dotenv_values
+
+from nodekit.system.files import is_private
+from scripts.tests.manual_pages import shell_commands
+from scripts.tests.releases import MAIN_FILES
+from scripts.tests.sandbox import ROOT
+from testkit.cluster import HttpClient, NodeProcess, Reservation
+from testkit.fixtures.services import LAYOUTS
+
+SERVICES = ["lock", "queue", "cache"]
+posix_only = pytest.mark.skipif(sys.platform == "win32", reason="uses POSIX paths and commands")
+
+
+def init(service, directory, *hosts):
+    main = import_module(f"{LAYOUTS[service].package}.cli.main").main
+    return CliRunner().invoke(main, ["init", *hosts, f"--out={directory}"])
+
+
+def read_arguments(directory):
+    """Return the flags of the command in a node's README.txt."""
+    command = (directory / "README.txt").read_text().splitlines()[-1]
+    return [argument for argument in shlex.split(command) if argument.startswith("--")]
+
+
+def read_environment(directory):
+    """Return a node's variables, with its files in `directory` instead of below /etc."""
+    variables = dotenv_values(directory / f"{directory.name}.env")
+    return {
+        name: str(directory / os.path.basename(value)) if value.startswith("/etc/") else value
+        for name, value in variables.items()
+    }
+
+
+@posix_only
+@pytest.mark.full
+@pytest.mark.cluster
+@pytest.mark.parametrize("service", SERVICES)
+async def test_cluster_is_secure_and_its_secret_can_be_replaced(service, tmp_path):
+    with ExitStack() as stack:
+        reservations = [Reservation() for _ in range(3)]
+        for reservation in reservations:
+            stack.callback(reservation.release)
+        root = tmp_path / "my setup"
+        output = init(service, root, *(each.address for each in reservations)).output
+        token = (root / "client/ops.token").read_text().strip()
+        assert token not in output
+        secret_files = [*root.glob("*/*.key"), *root.glob("*/*.secret"), *root.glob("*/*.token")]
+        assert all(map(is_private, secret_files))
+        directories, nodes = sorted(root.glob("node*")), []
+        for directory in directories:  # The printed command and the variables must be equivalent.
+            uses_flags = directory.name == "node1"
+            flags = read_arguments(directory) if uses_flags else [f"--id={directory.name}"]
+            node = NodeProcess(
+                directory.name,
+                [sys.executable, str(ROOT / MAIN_FILES[service]), *flags],
+                log=tmp_path / directory.name,
+                cwd=directory,
+                env={} if uses_flags else read_environment(directory),
+                fork=True,
+            )
+            nodes.append(stack.enter_context(node))
+        tls = ssl.create_default_context(cafile=root / "client/ca.crt")
+        tls.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
+        urls = [f"https://{each.address}" for each in reservations]
+        for node, url in zip(nodes, urls, strict=True):
+            await node.wait_url(f"{url}/readyz", tls=tls)
+        for headers, status in (({}, 401), ({"Authorization": f"Bearer {token}"}, 200)):
+            async with HttpClient.from_url(urls[0], tls=tls, headers=headers) as client:
+                assert (await client.get("/status")).status == status
+
+        (create, _), (rename, _) = shell_commands("deploy/tokens.md", "Replace the cluster secret")
+        copy = "; for node in node?; do cp -p cluster.secret.next $node; done"
+        run_shell(create + copy, root)
+        for node in nodes:
+            await node.wait_log("All peers have the next cluster secret")
+        run_shell(rename, directories[0])
+        await nodes[0].terminate()
+        nodes[0].start()
+        await nodes[0].wait_url(f"{urls[0]}/readyz", tls=tls)
+        assert not any("secrets differ" in node.output() for node in nodes)
+
+
+def run_shell(script, directory):
+    subprocess.run(["sh", "-ec", script], cwd=directory, check=True)
+
+
+@posix_only
+def test_variables_of_the_store_equal_its_printed_flags(tmp_path, monkeypatch):
+    monkeypatch.setattr("secure_store.vendor.nodekit.system.process.program", "secure-store")
+    assert init("secure", tmp_path, "h1", "h2", "2001:db8::3", "--relay_port=8200").exit_code == 0
+    for name, module in (("a", "config"), ("b", "config"), ("witness", "witness.config")):
+        parse = import_module(f"secure_store.{module}").parse
+        directory = tmp_path / name
+        monkeypatch.setattr("secure_store.vendor.nodekit.config.settings.base_directory", directory)
+        variables = read_environment(directory)
+        flags = variables.get("FLAGS", f"--id={name}").split()
+        expected = parse([*read_arguments(directory), "--require_prepared_dir"], {})
+        assert parse(flags, variables) == expected
+
+
+@pytest.mark.parametrize(
+    "hosts", [[], ["a", "A:8000"], ["a,b,c"], ["http://a"], ["localhost", "b"], ["0.0.0.0"], ["$a"]]
+)
+def test_invalid_hosts_leave_nothing_behind(hosts, tmp_path):
+    assert init("queue", tmp_path / "setup", *hosts).exit_code == 2
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_existing_setup_is_not_overwritten(tmp_path):
+    assert init("cache", tmp_path, "a").exit_code == 0
+    key = (tmp_path / "authority/ca.key").read_bytes()
+    assert init("cache", tmp_path, "a").exit_code == 2
+    assert (tmp_path / "authority/ca.key").read_bytes() == key
