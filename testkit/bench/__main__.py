@@ -21,9 +21,16 @@ from testkit.bench.page import END_MARKER, PageTable
 from testkit.bench.peers import Peer
 from testkit.bench.runs import run_comparisons, run_sustained
 from testkit.bench.servers import HAS_PROC, Testbed
-from testkit.bench.workloads import SUSTAINED_NAMES, WORKLOADS, Workload, select_workloads
+from testkit.bench.workloads import (
+    PUBLISHED,
+    SUSTAINED_NAMES,
+    WORKLOADS,
+    Workload,
+    select_workloads,
+)
 
-COMPARISON_S: Final = 5  # The default, and the minimum for published figures.
+COMPARISON_S: Final = 5  # The default, and the minimum over all runs for published figures.
+PUBLISHED_RUNS: Final = 3
 SUSTAINED_S: Final = 300
 MAX_SETTLE_S: Final = 3
 
@@ -67,12 +74,13 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         nargs="*",
         type=workload_group,
         metavar="WORKLOAD",
-        help="a name from the list below, or a prefix such as lock or store-set (default: all)",
+        help="a name from the list below, or a prefix such as lock or store-set (default: the "
+        "rows of docs/speed.md)",
     )
     parser.add_argument(
         "--seconds",
         type=positive_number,
-        help=f"measured time for each side of a row (default: {COMPARISON_S}, "
+        help=f"measured time for each side in each run (default: {COMPARISON_S}, "
         f"or {SUSTAINED_S} with --sustained)",
     )
     parser.add_argument(
@@ -80,6 +88,12 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         type=positive_integer,
         default=4,
         help="number of alternating turns that the time is split into (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--runs",
+        type=positive_integer,
+        help="number of runs on new clusters, of which the median and the range are printed "
+        f"(default: 1, or {PUBLISHED_RUNS} with --update)",
     )
     parser.add_argument(
         "--sync_delay_ms",
@@ -103,7 +117,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     if arguments.sustained:
         default_groups, default_s = list(map(select_workloads, SUSTAINED_NAMES)), SUSTAINED_S
     else:
-        default_groups, default_s = [list(WORKLOADS)], COMPARISON_S
+        default_groups, default_s = [list(PUBLISHED)], COMPARISON_S
     arguments.seconds = arguments.seconds or default_s
     groups = arguments.groups or default_groups
     arguments.workloads = [workload for group in groups for workload in group]
@@ -111,8 +125,11 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--sustained expects a fraction of at most 1, got {arguments.sustained:g}")
     if arguments.sustained and any(workload.blocking for workload in arguments.workloads):
         parser.error("--sustained supports only workloads with tasks. --help lists them")
-    if arguments.update and (arguments.no_peers or arguments.seconds < COMPARISON_S):
-        parser.error(f"--update needs the peers and at least --seconds {COMPARISON_S}")
+    arguments.runs = arguments.runs or (PUBLISHED_RUNS if arguments.update else 1)
+    if arguments.update and (arguments.no_peers or arguments.runs < PUBLISHED_RUNS):
+        parser.error(f"--update needs the peers and at least --runs {PUBLISHED_RUNS}")
+    if arguments.update and arguments.seconds * arguments.runs < COMPARISON_S:
+        parser.error(f"--update needs at least --seconds {COMPARISON_S}, summed over its runs")
     return arguments
 
 
@@ -123,7 +140,7 @@ def select_table(arguments: argparse.Namespace) -> PageTable:
         name = f"{arguments.sustained:.0%} of the peak, {disk}"
         keys = [[workload.title] for workload in WORKLOADS]
         return PageTable(arguments.update, name, report.SUSTAINED_COLUMNS, keys)
-    keys = [[workload.title, workload.baseline_title] for workload in WORKLOADS]
+    keys = [[workload.title, workload.baseline_title] for workload in PUBLISHED]
     return PageTable(arguments.update, disk, report.COMPARISON_COLUMNS, keys)
 
 
@@ -171,7 +188,13 @@ def main(argv: Sequence[str] | None = None) -> None:
         )
     else:
         run = run_comparisons(
-            workloads, testbed, store_row, seconds=seconds, rounds=arguments.rounds, peers=peers
+            workloads,
+            testbed,
+            store_row,
+            seconds=seconds,
+            rounds=arguments.rounds,
+            runs=arguments.runs,
+            peers=peers,
         )
     # Treat SIGTERM like Ctrl-C, so that the servers' data directories are deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -6,9 +6,9 @@ import asyncio
 import math
 import time
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
@@ -17,6 +17,11 @@ from testkit.cluster import Cluster
 
 VALUE: Final = "x" * 256
 WARM_UP_S: Final = 1
+
+# Performs one operation, given the number of the caller.
+Call: TypeAlias = Callable[[Any], Any]
+# Creates a client, and closes it on exit.
+Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Call]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +32,28 @@ class Target:
         cluster: The servers, or None if the system runs inside the benchmark's process.
         call: Performs one operation, given the number of the caller.
         blocking: Whether the callers are threads. Otherwise they are tasks that await `call`.
+        is_remote: Whether the callers are other processes. `call` then takes a duration, runs all
+            of them for that long, and returns their samples.
+        reconnect: Closes the client, which must be idle, and returns `call` for a new one.
     """
 
     cluster: Cluster | None
-    call: Callable[[int], Any]
+    call: Call
     blocking: bool = False
+    is_remote: bool = False
+    reconnect: Callable[[], Awaitable[Call]] | None = None
+
+
+@asynccontextmanager
+async def connected(cluster: Cluster, connect: Connect) -> AsyncIterator[Target]:
+    """Yield a target whose tasks share one client."""
+    async with AsyncExitStack() as stack:
+
+        async def reconnect() -> Call:
+            await stack.aclose()
+            return await stack.enter_async_context(connect())
+
+        yield Target(cluster, await reconnect(), reconnect=reconnect)
 
 
 # Starts a system for one kind of operation, and stops it on exit.
@@ -81,7 +103,11 @@ async def measure(target: Target, callers: int, seconds: float, sample: Sample) 
     server_start_s = read_cpu_s(target.cluster) if target.cluster else 0
     client_start_s, start_s = time.process_time(), clock()
     deadline_s = start_s + seconds
-    if target.blocking:
+    if target.is_remote:
+        for part in await asyncio.to_thread(call, seconds):
+            sample.latencies_s += part.latencies_s
+            sample.client_cpu_s += part.client_cpu_s
+    elif target.blocking:
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(callers) as pool:
             await asyncio.gather(

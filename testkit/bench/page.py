@@ -48,5 +48,11 @@ class PageTable:
         text = f"{before}{self.marker}\n\n{table}\n\n{END_MARKER}{after}"
         self.path.write_text(text, encoding="utf-8")
 
+    def read_row(self, key: Sequence[str]) -> dict[str, str]:
+        """Return the cells of the row with these leading cells, by column."""
+        table = self._read().partition(self.marker)[2].partition(END_MARKER)[0]
+        (line,) = (line for line in table.splitlines() if line.startswith(format_row(key)))
+        return dict(zip(self.columns, line[2:-2].split(" | "), strict=True))
+
     def _read(self) -> str:
         return self.path.read_text(encoding="utf-8")

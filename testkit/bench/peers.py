@@ -48,5 +48,6 @@ RABBITMQ: Final = Peer(
 REDIS: Final = Peer(
     "Redis", "redis-server", "On Debian, run: apt-get install redis-server", ("redis",)
 )
+REPLICATED_REDIS: Final = replace(REDIS, title="Redis with a replica")
 DJANGO_REDIS: Final = replace(REDIS, title="`RedisCache`")
 VAULT: Final = Peer("Vault", "vault", "Install conda-forge's vault and add it to PATH.", ("hvac",))

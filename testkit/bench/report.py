@@ -14,7 +14,7 @@ from typing import Final
 
 from testkit.bench.load import Sample, percentile
 from testkit.bench.servers import HAS_PROC
-from testkit.bench.sustained import Interval
+from testkit.bench.sustained import Interval, Usage
 
 COMPARISON_COLUMNS: Final = (
     "Workload",
@@ -31,6 +31,8 @@ INTERVAL_COLUMNS: Final = (
     "p99, ms",
     "Slowest call, ms",
     "Memory of each node, MiB",
+    "Descriptors",
+    "Disk, MiB",
 )
 SUSTAINED_COLUMNS: Final = (
     "Workload",
@@ -39,7 +41,9 @@ SUSTAINED_COLUMNS: Final = (
     "Slowest interval, operations/s",
     "p99, ms",
     "Slowest call, ms",
-    "Largest node, MiB: first, middle, last interval",
+    "Memory, MiB",
+    "Descriptors",
+    "Disk, MiB",
 )
 LOAD_SAMPLE_S: Final = 0.5
 NO_VALUE: Final = "–"
@@ -62,16 +66,24 @@ def format_number(value: float) -> str:
     return f"{value:.1f}" if value >= 1 else f"{value:#.2g}"
 
 
-def format_comparison(samples: Sequence[Sample]) -> list[str]:
-    """Return the figures of one row, given the service's sample and optionally the baseline's."""
+def format_spread(values: Sequence[float], show: Callable[[float], str] = format_number) -> str:
+    """Format the median, and the range if there are several values."""
+    median = show(statistics.median(values))
+    return f"{median} ({show(min(values))}–{show(max(values))})" if len(values) > 1 else median
+
+
+def format_comparison(*runs: Sequence[Sample]) -> list[str]:
+    """Return the medians of one row. Each run has the service's sample, and any baseline's."""
+    sides = list(zip(*runs, strict=True))
 
     def join(figure: Callable[[Sample], float]) -> str:
-        values = map(figure, samples)
+        values = (statistics.median(map(figure, side)) for side in sides)
         return " / ".join(format_number(value) if value else NO_VALUE for value in values)
 
+    ratios = [run[0].rate / run[-1].rate for run in runs]
     return [
-        join(lambda sample: sample.rate),
-        f"{samples[0].rate / samples[1].rate:.2f}" if len(samples) > 1 else NO_VALUE,
+        " / ".join(format_spread([sample.rate for sample in side]) for side in sides),
+        format_spread(ratios, "{:.2f}".format) if len(sides) > 1 else NO_VALUE,
         join(lambda sample: percentile(sample.latencies_s, 99) * 1e3),
         join(lambda sample: sample.client_cpu_s / len(sample.latencies_s) * 1e6),
         join(lambda sample: sample.server_cpu_s / len(sample.latencies_s) * 1e6),
@@ -84,20 +96,31 @@ def format_interval(interval: Interval) -> list[str]:
         format_number(interval.end_s),
         format_number(interval.rate),
         *_format_tail(interval.latencies_s),
-        ", ".join(map(format_number, interval.memory_mib)),
+        *(_format_whole(values) for values in zip(*interval.usage, strict=True)),
     ]
 
 
 def format_sustained(target_rate: float, intervals: Sequence[Interval]) -> list[str]:
-    """Return the figures that summarize a sustained run."""
-    checkpoints = intervals[0], intervals[len(intervals) // 2], intervals[-1]
+    """Return the figures that summarize a sustained run.
+
+    Resources are given as the highest value of any node in each third of the run, because
+    snapshots and compactions make single readings rise and fall.
+    """
+    thirds: dict[int, list[Usage]] = {}
+    for index, interval in enumerate(intervals):
+        thirds.setdefault(3 * index // len(intervals), []).extend(interval.usage)
+    peaks = [map(max, zip(*third, strict=True)) for third in thirds.values()]
     return [
         format_number(intervals[-1].end_s),
         format_number(target_rate),
         format_number(min(interval.rate for interval in intervals)),
         *_format_tail([latency for interval in intervals for latency in interval.latencies_s]),
-        ", ".join(format_number(max(interval.memory_mib)) for interval in checkpoints),
+        *(_format_whole(values) for values in zip(*peaks, strict=True)),
     ]
+
+
+def _format_whole(values: Iterable[float]) -> str:
+    return ", ".join(f"{value:.0f}" for value in values)
 
 
 def _format_tail(latencies_s: Sequence[float]) -> list[str]:

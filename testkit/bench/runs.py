@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Final, TypeAlias
 
 from testkit.bench import report
-from testkit.bench.load import compare
+from testkit.bench.load import Driver, Sample, compare
 from testkit.bench.peers import Peer
 from testkit.bench.servers import Testbed
 from testkit.bench.sustained import Interval, sustain
@@ -18,6 +18,7 @@ PEAK_MEASUREMENT_S: Final = 5
 INTERVAL_S: Final = 10
 
 RowHandler: TypeAlias = Callable[[Sequence[str]], None]
+Sides: TypeAlias = dict[Workload, list[Driver]]  # The service, and the baseline if it can run.
 
 
 async def run_comparisons(
@@ -27,26 +28,50 @@ async def run_comparisons(
     *,
     seconds: float,
     rounds: int,
+    runs: int,
     peers: set[Peer],
 ) -> None:
-    """Print one row for each workload. A workload whose peer is not in `peers` runs alone.
-
-    Workloads that differ only in the number of callers share their clusters.
-    """
+    """Print one row for each workload. A workload whose peer is not in `peers` runs alone."""
     print(f"\n{report.format_header(report.COMPARISON_COLUMNS)}", flush=True)
-    for (service, baseline, peer), group in itertools.groupby(
-        workloads, lambda workload: (workload.service, workload.baseline, workload.peer)
-    ):
-        has_baseline = isinstance(peer, str) or peer in peers
-        drivers = [service, baseline] if has_baseline else [service]
-        async with AsyncExitStack() as stack:
-            targets = [await stack.enter_async_context(driver(testbed)) for driver in drivers]
-            for workload in group:
-                samples = await compare(targets, workload.callers, seconds, rounds)
-                baseline_title = workload.baseline_title if has_baseline else report.NO_VALUE
-                row = [workload.title, baseline_title, *report.format_comparison(samples)]
-                print(report.format_row(row), flush=True)
-                on_row(row)
+    sides = {
+        workload: [workload.service, workload.baseline]
+        if isinstance(workload.peer, str) or workload.peer in peers
+        else [workload.service]
+        for workload in workloads
+    }
+    for group in _group_by_drivers(sides):
+        results = [await _run_group(group, testbed, seconds, rounds) for _ in range(runs)]
+        for workload, drivers in group.items():
+            samples = [[run[driver, workload.callers] for driver in drivers] for run in results]
+            baseline_title = workload.baseline_title if len(drivers) > 1 else report.NO_VALUE
+            row = [workload.title, baseline_title, *report.format_comparison(*samples)]
+            print(report.format_row(row), flush=True)
+            on_row(row)
+
+
+def _group_by_drivers(sides: Sides) -> list[Sides]:
+    """Group consecutive workloads that share a driver, so that its figure is measured only once."""
+    groups: list[Sides] = []
+    for workload, drivers in sides.items():
+        if not groups or set(drivers).isdisjoint(itertools.chain(*groups[-1].values())):
+            groups.append({})
+        groups[-1][workload] = drivers
+    return groups
+
+
+async def _run_group(
+    group: Sides, testbed: Testbed, seconds: float, rounds: int
+) -> dict[tuple[Driver, int], Sample]:
+    """Start new clusters, and return a sample for each driver and number of callers."""
+    drivers = list(dict.fromkeys(itertools.chain(*group.values())))
+    results = {}
+    async with AsyncExitStack() as stack:
+        targets = [await stack.enter_async_context(driver(testbed)) for driver in drivers]
+        for callers in dict.fromkeys(workload.callers for workload in group):
+            samples = await compare(targets, callers, seconds, rounds)
+            for driver, sample in zip(drivers, samples, strict=True):
+                results[driver, callers] = sample
+    return results
 
 
 async def run_sustained(

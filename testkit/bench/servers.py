@@ -1,4 +1,4 @@
-"""Server processes for a measurement, and their CPU time and memory as /proc reports them."""
+"""Server processes for a measurement, and the resources that they use."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import os
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from testkit.cluster import Cluster, NodeView
 from testkit.fixtures.services import LAYOUTS
@@ -24,6 +25,8 @@ SYNC_CALLS: Final = "fsync,fdatasync"
 # would slow down threads that never sync, so a call that each thread makes at its start is traced
 # too: set_robust_list under glibc, and sigaltstack under Go.
 THREAD_START_CALLS: Final = "set_robust_list,sigaltstack"
+
+ClientFactory: TypeAlias = Callable[[], Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +119,18 @@ def import_service(module: str) -> Any:
 
 def create_client(name: str, cluster: Cluster, *, blocking: bool = False) -> Any:
     """Create a service's shipped client with its default settings."""
+    return client_factory(name, cluster, blocking=blocking)()
+
+
+def client_factory(name: str, cluster: Cluster, *, blocking: bool = False) -> ClientFactory:
+    """Return a picklable function that does what `create_client` does."""
+    return partial(_create_client, name, cluster.urls, cluster.root, blocking)
+
+
+def _create_client(name: str, urls: Sequence[str], root: Path, blocking: bool) -> Any:
     layout = LAYOUTS[name]
     module = import_service(f"{layout.package}.{'blocking' if blocking else 'client'}")
-    return layout.client(module, cluster.urls, cluster.root)
+    return layout.client(module, list(urls), root)
 
 
 def read_cpu_s(cluster: Cluster) -> float:
@@ -137,3 +149,18 @@ def read_memory_mib(pid: int) -> float:
     """Return the resident memory of a process."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def count_descriptors(pid: int) -> int:
+    """Return the number of open files and sockets of a process."""
+    return len(os.listdir(f"/proc/{pid}/fd"))
+
+
+def read_disk_mib(data_dir: Path) -> float:
+    """Return the space that a node's files occupy, without the store's audit log."""
+    blocks = 0
+    for directory, _, names in os.walk(data_dir):
+        for name in () if Path(directory).is_relative_to(data_dir / "audit") else names:
+            with suppress(FileNotFoundError):  # The node has just deleted the file.
+                blocks += Path(directory, name).stat().st_blocks
+    return blocks * 512 / 2**20

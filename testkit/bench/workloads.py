@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from testkit.bench.drivers import cache, django, etcd, lock, queue, rabbitmq, redis, store, vault
 from testkit.bench.load import Driver
-from testkit.bench.peers import DJANGO_REDIS, ETCD, RABBITMQ, REDIS, VAULT, Peer
+from testkit.bench.peers import DJANGO_REDIS, ETCD, RABBITMQ, REDIS, REPLICATED_REDIS, VAULT, Peer
+from testkit.bench.processes import PROCESSES
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,11 +20,11 @@ class Workload:
     Attributes:
         name: The name on the command line.
         title: The name in the table.
-        callers: The number of tasks or threads that share one client.
+        callers: The number of processes, or of tasks or threads that share one client.
         service: Performs the operation on the service.
         baseline: Performs the operation that the service is compared with.
         peer: The system that `baseline` runs, or a title if `baseline` runs the service itself.
-        blocking: Whether the callers are threads.
+        blocking: Whether the callers are threads or processes.
     """
 
     name: str
@@ -66,6 +67,24 @@ def _define(
     ]
 
 
+def _define_in_processes(
+    name: str, title: str, service: Driver, baseline: Callable[..., Any]
+) -> Workload:
+    """Return a comparison with etcd in which each caller is a process."""
+    baseline = partial(baseline, in_processes=True)
+    title = f"{title}, {PROCESSES} processes"
+    return Workload(f"{name}-{PROCESSES}", title, PROCESSES, service, baseline, ETCD, blocking=True)
+
+
+def _define_lock_workloads() -> Iterator[Workload]:
+    title = "Lock and release"
+    yield from _define("lock", title, lock.lock_and_release, etcd.lock_and_release, ETCD)
+    own_locks = partial(lock.lock_in_processes, contended=False)
+    yield _define_in_processes("lock-processes", title, own_locks, etcd.lock_and_release)
+    one_lock = partial(lock.lock_in_processes, contended=True)
+    yield _define_in_processes("lock-contended", f"{title}, 1 lock", one_lock, etcd.wait_for_lock)
+
+
 def _define_queue_workloads() -> Iterator[Workload]:
     for name, title, service, baseline in (
         ("produce", "Produce", queue.produce, rabbitmq.produce),
@@ -93,16 +112,20 @@ def _define_queue_workloads() -> Iterator[Workload]:
 
 def _define_cache_workloads() -> Iterator[Workload]:
     yield from _define("cache-set", "Cache `set`", cache.set_key, redis.set_key, REDIS)
-    yield from _define("cache-get", "Cache `get`", cache.get_key, redis.get_key, REDIS)
+    yield from _define(
+        "cache-replica", "Cache `set`", cache.set_key, redis.set_key_and_wait, REPLICATED_REDIS
+    )
     one_copy = partial(cache.set_key, flags=["--copies=1"])
     yield from _define("cache-backups", "Cache `set`", cache.set_key, one_copy, "Our 1 copy")
-    for name, backend in (("client", django.client_cache), ("embedded", django.embedded_cache)):
-        for operation in ("set", "get"):
+    yield from _define("cache-get", "Cache `get`", cache.get_key, redis.get_key, REDIS)
+    for operation in ("set", "get"):
+        baseline = partial(django.redis_cache, operation=operation)
+        for name, backend in (("client", django.client_cache), ("embedded", django.embedded_cache)):
             yield from _define(
                 f"cache-django-{name}-{operation}",
                 f"Django `{name.title()}Cache.{operation}`",
                 partial(backend, operation=operation),
-                partial(django.redis_cache, operation=operation),
+                baseline,
                 DJANGO_REDIS,
                 (1,),
                 blocking=True,
@@ -111,6 +134,9 @@ def _define_cache_workloads() -> Iterator[Workload]:
 
 def _define_store_workloads() -> Iterator[Workload]:
     yield from _define("store-set", "Store `set`", store.set_key, etcd.put_key, ETCD)
+    yield _define_in_processes(
+        "store-set-processes", "Store `set`", store.set_key_in_processes, etcd.put_key
+    )
     yield from _define("store-get", "Store `get`", store.get_key, etcd.get_key, ETCD)
     for name, service, baseline in (
         ("set", store.set_key_blocking, vault.set_key),
@@ -129,11 +155,13 @@ def _define_store_workloads() -> Iterator[Workload]:
 
 
 WORKLOADS: Final = (
-    *_define("lock", "Lock and release", lock.lock_and_release, etcd.lock_and_release, ETCD),
+    *_define_lock_workloads(),
     *_define_queue_workloads(),
     *_define_cache_workloads(),
     *_define_store_workloads(),
 )
+# The default workloads of a comparison. The others would repeat figures of the produce rows.
+PUBLISHED: Final = tuple(each for each in WORKLOADS if not each.name.startswith("queue-spread"))
 # The default workloads of a sustained run. Each keeps the amount of live data constant.
 SUSTAINED_NAMES: Final = ("lock-32", "queue-cycle-16q-32", "cache-set-32", "store-set-32")
 

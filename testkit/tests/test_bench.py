@@ -70,6 +70,15 @@ def test_row_shows_the_service_before_the_baseline():
     assert cells == ["2,000 / 500", "4.00", "1.0 / 20", "50 / 300", "200 / 500"]
 
 
+def test_several_runs_give_medians_and_ranges():
+    runs = [
+        [Sample(array("d", [0.001] * rate), elapsed_s=1) for rate in rates]
+        for rates in ((100, 50), (900, 100), (200, 200))
+    ]
+    rates, ratios, *_ = report.format_comparison(*runs)
+    assert (rates, ratios) == ("200 (100–900) / 100 (50–200)", "2.00 (1.00–9.00)")
+
+
 def test_percentile():
     assert [percentile(range(200, 0, -1), percent) for percent in (50, 99, 100)] == [100, 198, 200]
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-from testkit.bench.load import VALUE, Target
+from testkit.bench.load import VALUE, Call, Target, connected
 from testkit.bench.servers import Testbed, create_client
 
 # Enough keys that every node is the home of some, and few enough to fit in the default capacity.
@@ -18,11 +18,17 @@ KEYS: Final = tuple(f"key{number}" for number in range(300))
 async def set_key(testbed: Testbed, *, flags: Sequence[str] = ()) -> AsyncIterator[Target]:
     """Set the next key, on nodes that were started with the additional `flags`."""
     keys = itertools.cycle(KEYS)
+
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[Call]:
+        async with create_client("cache", cluster) as client:
+            yield lambda _: client.set(next(keys), VALUE)
+
     async with (
         testbed.run_service("cache", *flags) as cluster,
-        create_client("cache", cluster) as client,
+        connected(cluster, connect) as target,
     ):
-        yield Target(cluster, lambda _: client.set(next(keys), VALUE))
+        yield target
 
 
 @asynccontextmanager

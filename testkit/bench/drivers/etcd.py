@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from testkit.bench.load import VALUE, Target
+from testkit.bench.load import VALUE, Call, Target, connected
+from testkit.bench.processes import run_processes
 from testkit.bench.servers import Testbed
-from testkit.cluster import Cluster, NodeView
+from testkit.cluster import NodeView
 
 LEASE_TTL_S: Final = 24 * 3600  # Longer than any run, so the lease needs no renewal.
+# aetcd misses a release that precedes its watch. A long timeout would then stall the whole turn.
+LOCK_TIMEOUT_S: Final = 0.25
 
 
 def _command(view: NodeView) -> list[str]:
@@ -37,21 +41,29 @@ def _create_client(url: str) -> Any:
 
 
 @asynccontextmanager
-async def _connect(testbed: Testbed) -> AsyncIterator[tuple[Cluster, Any]]:
+async def _run(
+    connect_to: Callable[[str], AbstractAsyncContextManager[Call]],
+    testbed: Testbed,
+    *,
+    in_processes: bool = False,
+) -> AsyncIterator[Target]:
+    """Start the members, and connect the callers to the leader's URL."""
     with testbed.prepare_cluster(
         _command, 3, channels=("http", "peer"), ready_path="/health"
     ) as cluster:
         await cluster.start_all()
         async with _create_client(cluster.url(0)) as client:
             leader = (await client.status()).leader
-        async with _create_client(cluster.url(int(leader.name.removeprefix("member")))) as client:
-            yield cluster, client
+        connect = partial(connect_to, cluster.url(int(leader.name.removeprefix("member"))))
+        callers = run_processes(cluster, connect) if in_processes else connected(cluster, connect)
+        async with callers as target:
+            yield target
 
 
 @asynccontextmanager
-async def lock_and_release(testbed: Testbed) -> AsyncIterator[Target]:
+async def _lock_and_release(url: str) -> AsyncIterator[Call]:
     """Take etcd's cheapest correct lock: create a leased key if it is absent, and delete it."""
-    async with _connect(testbed) as (cluster, client):
+    async with _create_client(url) as client:
         lease = await client.lease(LEASE_TTL_S)
 
         async def call(caller: int) -> None:
@@ -64,20 +76,40 @@ async def lock_and_release(testbed: Testbed) -> AsyncIterator[Target]:
             assert is_acquired, f"etcd did not grant the free lock {key!r}"
             await client.delete(key)
 
-        yield Target(cluster, call)
+        yield call
 
 
 @asynccontextmanager
-async def put_key(testbed: Testbed) -> AsyncIterator[Target]:
+async def _wait_for_lock(url: str) -> AsyncIterator[Call]:
+    """Take and release one lock for all callers, with aetcd's own lock."""
+    async with _create_client(url) as client:
+
+        async def call(_: int) -> None:
+            lock = client.lock(b"lock")
+            while not await lock.acquire(LOCK_TIMEOUT_S):
+                pass
+            await lock.release()
+
+        yield call
+
+
+@asynccontextmanager
+async def _put_key(url: str) -> AsyncIterator[Call]:
     """Put the caller's own key."""
     value = VALUE.encode()
-    async with _connect(testbed) as (cluster, client):
-        yield Target(cluster, lambda caller: client.put(b"key%d" % caller, value))
+    async with _create_client(url) as client:
+        yield lambda caller: client.put(b"key%d" % caller, value)
 
 
 @asynccontextmanager
-async def get_key(testbed: Testbed) -> AsyncIterator[Target]:
+async def _get_key(url: str) -> AsyncIterator[Call]:
     """Get a key that all callers share, with etcd's default of a linearizable read."""
-    async with _connect(testbed) as (cluster, client):
+    async with _create_client(url) as client:
         await client.put(b"key", VALUE.encode())
-        yield Target(cluster, lambda _: client.get(b"key"))
+        yield lambda _: client.get(b"key")
+
+
+lock_and_release: Final = partial(_run, _lock_and_release)
+wait_for_lock: Final = partial(_run, _wait_for_lock)
+put_key: Final = partial(_run, _put_key)
+get_key: Final = partial(_run, _get_key)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final
 
-from testkit.bench.load import VALUE, Target
+from testkit.bench.load import VALUE, Call, Target, connected
 from testkit.bench.servers import Testbed, create_client
 from testkit.cluster import Cluster
 
@@ -55,11 +55,17 @@ async def produce(testbed: Testbed, *, queues: int) -> AsyncIterator[Target]:
 async def produce_and_consume(testbed: Testbed, *, queues: int) -> AsyncIterator[Target]:
     """Produce one message to the caller's queue, receive one and acknowledge it."""
     names = name_queues(queues)
-    async with _connect(testbed) as (cluster, client), _subscribe(client, names) as inboxes:
 
-        async def call(caller: int) -> None:
-            await client.produce(names[caller % queues], VALUE)
-            message = await inboxes[caller % queues].get()
-            await message.ack()
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[Call]:
+        async with create_client("queue", cluster) as client, _subscribe(client, names) as inboxes:
 
-        yield Target(cluster, call)
+            async def call(caller: int) -> None:
+                await client.produce(names[caller % queues], VALUE)
+                message = await inboxes[caller % queues].get()
+                await message.ack()
+
+            yield call
+
+    async with testbed.run_service("queue") as cluster, connected(cluster, connect) as target:
+        yield target

@@ -1,4 +1,4 @@
-"""One Redis server without persistence, and redis-py's asyncio client."""
+"""Redis without persistence, and redis-py's asyncio client."""
 
 from __future__ import annotations
 
@@ -16,22 +16,28 @@ from testkit.cluster import Cluster, NodeView
 
 def _command(view: NodeView) -> list[str]:
     host, port = view.bind().split(":")
-    return ["redis-server", "--bind", host, "--port", port, "--save", ""]
+    command = ["redis-server", "--bind", host, "--port", port, "--save", ""]
+    if view.index:
+        return [*command, "--replicaof", *view.real(0).split(":")]
+    return [*command, "--repl-diskless-sync-delay", "0"]
 
 
 @asynccontextmanager
-async def run_server(testbed: Testbed) -> AsyncIterator[Cluster]:
-    """Run the server, whose URL is `cluster.url(0)`."""
-    with testbed.prepare_cluster(_command, 1, scheme="redis") as cluster:
+async def run_server(testbed: Testbed, replicas: int = 0) -> AsyncIterator[Cluster]:
+    """Run the server, whose URL is `cluster.url(0)`, and its replicas."""
+    with testbed.prepare_cluster(_command, 1 + replicas, scheme="redis") as cluster:
         cluster.start(0)
         await cluster.nodes[0].wait_log("Ready to accept connections")
+        for index in range(1, 1 + replicas):
+            cluster.start(index)
+            await cluster.nodes[index].wait_log("Finished with success")
         yield cluster
 
 
 @asynccontextmanager
-async def _connect(testbed: Testbed) -> AsyncIterator[tuple[Cluster, Any]]:
+async def _connect(testbed: Testbed, replicas: int = 0) -> AsyncIterator[tuple[Cluster, Any]]:
     create_client = import_module("redis.asyncio").from_url
-    async with run_server(testbed) as cluster, create_client(cluster.url(0)) as client:
+    async with run_server(testbed, replicas) as cluster, create_client(cluster.url(0)) as client:
         yield cluster, client
 
 
@@ -50,3 +56,15 @@ async def get_key(testbed: Testbed) -> AsyncIterator[Target]:
     async with _connect(testbed) as (cluster, client):
         await client.mset(dict.fromkeys(KEYS, VALUE))
         yield Target(cluster, lambda _: client.get(next(keys)))
+
+
+@asynccontextmanager
+async def set_key_and_wait(testbed: Testbed) -> AsyncIterator[Target]:
+    """Set the next key and wait for one replica, in a single round trip."""
+    keys = itertools.cycle(KEYS)
+    async with _connect(testbed, replicas=1) as (cluster, client):
+
+        async def call(_: int) -> None:
+            await client.pipeline(transaction=False).set(next(keys), VALUE).wait(1, 0).execute()
+
+        yield Target(cluster, call)

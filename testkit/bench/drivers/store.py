@@ -5,16 +5,39 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
-from testkit.bench.load import VALUE, Target
-from testkit.bench.servers import Testbed, create_client
+from testkit.bench.load import VALUE, Call, Target, connected
+from testkit.bench.processes import run_processes
+from testkit.bench.servers import ClientFactory, Testbed, client_factory, create_client
 
 
 @asynccontextmanager
 async def set_key(testbed: Testbed) -> AsyncIterator[Target]:
     """Set the caller's own key."""
-    async with testbed.run_service("secure") as cluster, create_client("secure", cluster) as client:
-        yield Target(cluster, lambda caller: client.set(f"key{caller}", VALUE))
+
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[Call]:
+        async with create_client("secure", cluster) as client:
+            yield lambda caller: client.set(f"key{caller}", VALUE)
+
+    async with testbed.run_service("secure") as cluster, connected(cluster, connect) as target:
+        yield target
+
+
+@asynccontextmanager
+async def _connect_blocking(create: ClientFactory) -> AsyncIterator[Call]:
+    with create() as client:
+        yield lambda caller: client.set(f"key{caller}", VALUE)
+
+
+@asynccontextmanager
+async def set_key_in_processes(testbed: Testbed) -> AsyncIterator[Target]:
+    """Set the process's own key with the blocking client."""
+    async with testbed.run_service("secure") as cluster:
+        connect = partial(_connect_blocking, client_factory("secure", cluster, blocking=True))
+        async with run_processes(cluster, connect, blocking=True) as target:
+            yield target
 
 
 @asynccontextmanager
