@@ -59,6 +59,11 @@ async def test_new_node_reuses_the_position_of_a_removed_one(service):
     await service.cluster.call("/admin/members", {"action": "remove", "id": removed.name})
     await asyncio.sleep(1)
     assert removed.process is None
+    removed.start()
+    await asyncio.sleep(1)
+    reason = (await readiness(service, removed))[1]
+    assert ("was removed" in reason, "copying" in reason) == (True, False)
+    removed.kill()
     successor = join(service, service.leader)
     await until_voters(service, 4)
     assert service.cluster.nodes[successor].hello.position == 4

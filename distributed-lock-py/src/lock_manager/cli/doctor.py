@@ -11,7 +11,7 @@ from lock_manager.api.backup import choose_token_floor
 from lock_manager.cli.program import main
 from lock_manager.storage import StoreError, directory
 from lock_manager.storage.identity import SERVICE
-from lock_manager.storage.inspection import inspect_store
+from lock_manager.storage.inspection import REMOVED, REMOVED_REMEDY, inspect_store
 from lock_manager.storage.loading import startup_errors
 from lock_manager.storage.salvage import apply_salvage, plan_salvage
 from lock_manager.vendor.nodekit.cli import commands
@@ -53,6 +53,8 @@ def _examine(path: Path) -> Findings:
     if directory.has_staged_store(path):
         raise ConfigError(f"{path} has a store that is being moved into place: start the node once")
     inspection, member, *_ = inspect_store(path, reads_copy=True)
+    if inspection.problem == REMOVED:
+        return Findings(inspection, member, next_step=f"{REMOVED_REMEDY}.")
     if inspection.condition is not Condition.DAMAGED:
         return Findings(inspection, member)
     if (salvage := plan_salvage(path)) is None:

@@ -19,6 +19,7 @@ from lock_manager.core.raft import Configuration
 from lock_manager.storage import Owner, Store, startup
 from lock_manager.storage.directory import SALVAGED_FILE, WAL_FILE, store_paths
 from lock_manager.storage.identity import SERVICE
+from lock_manager.storage.inspection import REMOVED, REMOVED_REMEDY
 from lock_manager.storage.loading import startup_errors
 from lock_manager.vendor.nodekit.client import admin_client
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -160,6 +161,11 @@ class NodeDirectory:
                 self.has_leader = 2 * (await asyncio.gather(*checks)).count(None) > len(urls) + 1
 
     def _find_missing_proof(self, peers: Sequence[Report]) -> str | None:
+        if (
+            self.lifecycle.condition is Condition.INCOMPLETE
+            and self.lifecycle.inspection.problem == REMOVED
+        ):
+            return REMOVED_REMEDY
         me = self._config.node_id
         has_proof = any(_decode_report(peer.detail).proves_data_of(me) for peer in peers)
         if has_proof or self.has_leader:

@@ -12,6 +12,7 @@ from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerState
 from lock_manager.node.directory import NodeDirectory
 from lock_manager.storage import Store
+from lock_manager.storage.inspection import REMOVED
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
 
 
@@ -61,7 +62,8 @@ class LogMonitor:
         else:
             condition = Condition.INCOMPLETE if self._registry.is_catching_up else Condition.INTACT
         previous, has_leader = lifecycle.inspection, core.leader_id is not None
-        inspection = Inspection(condition, previous.position, repair or "", self._store.store_id)
+        problem = REMOVED if core.has_removed(self._store.store_id) else repair or ""
+        inspection = Inspection(condition, previous.position, problem, self._store.store_id)
         if (inspection, has_leader) != (previous, self._directory.has_leader):
             self._directory.has_leader = has_leader
             lifecycle.may_bootstrap = lifecycle.may_bootstrap and repair is None

@@ -17,6 +17,9 @@ from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from lock_manager.vendor.nodekit.system.data_dir import DamagedIdentityError, stored_identity
 
+REMOVED = "This node was removed from the cluster"
+REMOVED_REMEDY = "To add it again, start it with an empty data directory and --join"
+
 
 class StoreInspection(NamedTuple):
     """The result of `inspect_store`. A store's position is the number of its commits."""
@@ -58,14 +61,16 @@ def _inspect(path: Path, *, reads_copy: bool, omits_wal: bool = False) -> StoreI
         condition = Condition.UNREADABLE if isinstance(error, BusyStoreError) else Condition.DAMAGED
         position = read_commit_count(path) or 0
         return StoreInspection(Inspection(condition, position, str(error)), member)
-    configuration = last_configuration(contents.restored)
+    history = _read_configurations(contents.restored)
+    configuration = history.configuration
     if not configuration.members:
         condition = Condition.EMPTY
     elif configuration.has_voter(identity.owner.position, identity.store_id):
         condition = Condition.INTACT
     else:
         condition = Condition.INCOMPLETE
-    inspection = Inspection(condition, contents.state.commits, directory_id=contents.store_id)
+    problem = REMOVED if history.has_removed(identity.owner.position, identity.store_id) else ""
+    inspection = Inspection(condition, contents.state.commits, problem, contents.store_id)
     return StoreInspection(
         inspection, member, contents.restored.hard_state.term, configuration, omits_wal
     )
@@ -100,5 +105,9 @@ def check_owner(path: Path, owner: Owner) -> None:
 
 def last_configuration(restored: RestoredState) -> Configuration:
     """Return the latest configuration in a log. It has no members if the log is empty."""
+    return _read_configurations(restored).configuration
+
+
+def _read_configurations(restored: RestoredState) -> ConfigurationHistory:
     entries = (entry for entry in restored.entries if entry.index > restored.snapshot.index)
-    return ConfigurationHistory(Configuration(), restored.snapshot, entries).configuration
+    return ConfigurationHistory(Configuration(), restored.snapshot, entries)

@@ -478,6 +478,10 @@ class RaftCore:
         """Return the entries after `delivered_index`, which may never be committed."""
         return self.state.log.slice(self.state.delivered_index + 1, self.state.log.last_index)
 
+    def has_removed(self, store_id: str) -> bool:
+        """Return whether the log ends with this node removed, after it had the given store."""
+        return self.state.members.has_removed(self.state.me, store_id)
+
     def progress(self) -> list[PeerProgress]:
         """Return the replication progress of each peer.
 

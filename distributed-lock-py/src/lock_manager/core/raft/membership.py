@@ -84,6 +84,13 @@ class ConfigurationHistory:
         self._activate_latest()
         return len(self._history) != previous_length
 
+    def has_removed(self, node_id: int, store_id: str) -> bool:
+        """Return whether the node was a member with this store, and its position is now vacant."""
+        if self.configuration.get(node_id) is not None:
+            return False
+        earlier = (configuration.get(node_id) for _, configuration in self._history)
+        return any(member is not None and member.store_id == store_id for member in earlier)
+
     def as_of(self, index: int) -> Configuration:
         """Return the configuration in effect at `index`, which must not be compacted."""
         return next(
