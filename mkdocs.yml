@@ -119,6 +119,7 @@ nav:
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md
+          - Addresses and members: docs/members.md
           - Data directories: docs/data-directories.md
           - Clocks: docs/clocks.md
       - Testing your program: testkit/README.md

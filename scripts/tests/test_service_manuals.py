@@ -30,6 +30,7 @@ pytestmark = [
     ),
 ]
 INITIAL_NODES = ("nodeA", "nodeB", "nodeC")
+START_JOINING_NODE = "python main.py --id=nodeD --addr=127.0.0.1:8003 --join=127.0.0.1:8000"
 CURL_AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
 
 
@@ -88,10 +89,12 @@ async def test_queue_membership_changes(tmp_path):
         assert "--virtual_nodes" in await runner.run_examples(
             "queue-py/docs/operating.md", "Commands and flags"
         )
-        assert "nodeD" in await runner.run_examples("queue-py/docs/operating.md", "Add a node")
+        await runner.run(START_JOINING_NODE)
+        await runner.run("message-queue join 127.0.0.1:8003 --url 127.0.0.1:8000")
+        assert "nodeD" in await runner.run("curl 127.0.0.1:8000/ring")
         # A completed membership change increases the version by two.
         await runner.wait_for_membership("/ring", 3)
-        members = await runner.run_examples("queue-py/docs/operating.md", "Remove a node")
+        members = await runner.run("message-queue leave 127.0.0.1:8003 --url 127.0.0.1:8000")
         assert members.count("127.0.0.1:") == 3
         await runner.wait_for_membership("/ring", 5)
         await runner.stop("nodeD", "nodeB")
@@ -106,15 +109,13 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.run_examples("cache-py/README.md")
         await runner.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
         await runner.run_examples("cache-py/docs/http.md", "Repeating a change safely")
-        await runner.run_examples("cache-py/docs/operating.md", "Add a node")
+        await runner.run(START_JOINING_NODE)
         await runner.wait_for_membership("/members", 3)
         await runner.poll("curl 127.0.0.1:8002/members", '"version":3')
         await runner.poll("curl 127.0.0.1:8003/members", '"version":3')
 
-        leave, list_members = shell_commands("cache-py/docs/operating.md", "Remove a node")
-        await runner.run(*leave)
+        await runner.run("""curl -d '{"addr": "127.0.0.1:8003"}' 127.0.0.1:8000/admin/leave""")
         await runner.wait_for_membership("/members", 5)
-        await runner.run(*list_members)
 
         await runner.stop("nodeD", "nodeB")
         await runner.run_examples("cache-py/docs/operating.md", "Move a node")

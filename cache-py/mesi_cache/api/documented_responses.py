@@ -184,11 +184,13 @@ class MembershipChange(msgspec.Struct):
     Attributes:
         joining: The URLs of the new members. Example: ["http://127.0.0.1:8003"]
         leaving: The URLs of the members that are being removed. Example: []
+        leaving_members: Those members, in the format of `members`.
         waits_for: The URLs of the members from which this node still expects keys. Example: []
     """
 
     joining: list[str]
     leaving: list[str]
+    leaving_members: list[Member]
     waits_for: list[str]
 
 

@@ -13,11 +13,13 @@ import click
 import msgspec
 
 from mesi_cache.cli import doctor, quorums
+from mesi_cache.cli.members import CacheMembers
 from mesi_cache.client import CacheClient, Row
 from mesi_cache.client.protocol import CANNOT_READ
 from mesi_cache.core.stored_form import unwrap_bytes
 from mesi_cache.errors import CacheError, CacheUnavailable, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal, token_commands
+from mesi_cache.vendor.nodekit.cli.members import group as members
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.deployment import init_command
 
@@ -57,6 +59,7 @@ main = commands.create_program(
     quorums.fetch_nodes,
 )
 doctor.add_to(main)
+members.add_to(main, CacheMembers)
 init_command.add_to(main)
 token_commands.add_to(main)
 

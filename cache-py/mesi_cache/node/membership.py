@@ -374,15 +374,24 @@ class MembershipChanges:
         membership, connected = self._machine.membership, self._require_peers().connected
         members, names = membership.members, self._machine.names
         backups, change = BackupStatus(self._machine), None
+
+        def describe_member(name: str) -> dict[str, object]:
+            return {
+                "id": names.get(name),
+                "url": self._url_of(name),
+                "connected": name == self._me or name in connected,
+                **backups.describe_member(name),
+            }
+
         changing = members if members.previous else self._pending_members()
         if changing is not None:
+            leaving = [name for name in changing.previous if name not in changing.names]
             change = {
                 "joining": [
                     self._url_of(name) for name in changing.names if name not in changing.previous
                 ],
-                "leaving": [
-                    self._url_of(name) for name in changing.previous if name not in changing.names
-                ],
+                "leaving": [self._url_of(name) for name in leaving],
+                "leaving_members": [describe_member(name) for name in leaving],
                 "waits_for": [
                     self._url_of(name)
                     for name in sorted({*membership.pending_sources, *self._find_absent(members)})
@@ -390,15 +399,7 @@ class MembershipChanges:
             }
         return {
             "version": members.version,
-            "members": [
-                {
-                    "id": names.get(name),
-                    "url": self._url_of(name),
-                    "connected": name == self._me or name in connected,
-                    **backups.describe_member(name),
-                }
-                for name in members.names
-            ],
+            "members": [describe_member(name) for name in members.names],
             "change": change,
             "backups": backups.describe(now_ms()),
             "warnings": self.shared_process_warnings(),

@@ -48,7 +48,7 @@ from lock_manager.vendor.nodekit.observability.common_metrics import CommonMetri
 from lock_manager.vendor.nodekit.observability.health_log import HealthLog
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
-from lock_manager.vendor.nodekit.system import process
+from lock_manager.vendor.nodekit.system import process, systemd
 
 log = logging.getLogger(__name__)
 
@@ -172,6 +172,7 @@ class _Server:
 
         report(", ".join(map(str, self._config.join_addrs)))
         await self._clients.listen(self._http_socket, self._server_ssl)
+        systemd.report_started("not ready: waiting to join")
         join_task = asyncio.create_task(request_position(self._config, self._client_ssl, report))
         tasks = join_task, asyncio.create_task(self._stop_event.wait())
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -417,8 +417,22 @@ def _ignore_node_flags(callback: Callback) -> Callback:
     type=click.Choice(tuple(CHECKS)),
     help="Run only this item of the checklist. Can be repeated.",
 )
-@click.option("--cert", default=DEFAULT_CERT, show_default=True, help="The node's certificate.")
-@click.option("--key", default=DEFAULT_KEY, show_default=True, help="The node's private key.")
+@click.option(
+    "--tls_cert",
+    "--cert",
+    "cert",
+    default=DEFAULT_CERT,
+    show_default=True,
+    help="The node's certificate.",
+)
+@click.option(
+    "--tls_key",
+    "--key",
+    "key",
+    default=DEFAULT_KEY,
+    show_default=True,
+    help="The node's private key.",
+)
 @click.option(
     "--peer_cert", "peer_certs", multiple=True, help="A pinned peer certificate. Can be repeated."
 )
@@ -426,7 +440,13 @@ def _ignore_node_flags(callback: Callback) -> Callback:
 @click.option(
     "--witness_cert", "witness_certs", multiple=True, help="A pinned witness certificate."
 )
-@click.option("--advertise_url", metavar="URL", help="The URL that the node gives to clients.")
+@click.option(
+    "--advertise_addr",
+    "--advertise_url",
+    "advertise_url",
+    metavar="URL",
+    help="The URL that the node gives to clients.",
+)
 @click.option("--tokens_file", metavar="FILE", help="The node's static tokens.")
 @click.option("--audit_file", multiple=True, help="An audit log of the node. Can be repeated.")
 @click.option(

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from secure_store.cli import admin, quorums, remote, run, script, secrets, transfer
+from secure_store.cli import admin, members, quorums, remote, run, script, secrets, transfer
 from secure_store.cli.program import client_options, exit_on_error, main, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.vendor.nodekit.cli import commands
@@ -15,6 +15,7 @@ __all__ = ["main"]
 
 for _command in (*secrets.COMMANDS, run.run, transfer.import_, transfer.export, *admin.COMMANDS):
     main.add_command(_command)
+main.add_command(members.members)
 
 
 @main.command(short_help="Show whether each node is ready.")

@@ -15,6 +15,8 @@ TIMEOUT_S = 2.0
 async def fetch_members(client: SecureClient, urls: Sequence[str]) -> list[dict[str, Any]]:
     """Return a row for each node and for the witness, with the status of those that are ready.
 
+    The field `report` has the status of each node that has responded, even if it is not ready.
+
     Raises:
         SecureError: No node has responded, or one has rejected the token.
     """
@@ -23,7 +25,7 @@ async def fetch_members(client: SecureClient, urls: Sequence[str]) -> list[dict[
     for url in pending:
         try:
             status = await client.ask(url, "GET", "/status", timeout=TIMEOUT_S)
-            rows[status["id"]] = row = {"id": status["id"], "url": url}
+            rows[status["id"]] = row = {"id": status["id"], "url": url, "report": status}
             peer = status["peer"]
             if peer["id"] and rows.setdefault(peer["id"], peer) is peer and len(pending) == 1:
                 pending.append(peer["url"])

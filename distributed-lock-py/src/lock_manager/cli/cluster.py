@@ -1,119 +1,12 @@
-"""The subcommands that list and change the members of a cluster."""
+"""The subcommands that choose a leader and recover from a lost majority."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any
-
 import click
 
+from lock_manager.cli.members import LockMembers
 from lock_manager.cli.program import Connection, check_utf8, connection_options, min_token_option
 from lock_manager.vendor.nodekit.cli import commands, terminal
-
-_MEMBER_COLUMNS = ("id", "position", "role", "raft_addr", "http_addr", "applied_index")
-_UNAVAILABLE_ROLES = ("unreachable", "rejected", "disconnected")
-
-
-def _fetch_members(connection: Connection) -> list[dict[str, Any]]:
-    """Return one row for each member, preferably from the leader's configuration."""
-    nodes = connection.request("GET", "/nodes")["nodes"]
-    statuses = {node["status"]["id"]: node["status"] for node in nodes if "status" in node}
-    newest_status = max(
-        statuses.values(), key=lambda status: (status["term"], status["state"] == "LEADER")
-    )
-    if not newest_status["peers"]:
-        if len(connection.urls) > 1:
-            return _fetch_members(connection._replace(urls=connection.urls[1:]))
-        commands.fail(
-            f"{newest_status['id']} is not a member of a cluster, and cannot reach one. Pass the "
-            "URL of another node.",
-            commands.EXIT_UNAVAILABLE,
-        )
-    rows = []
-    for peer in newest_status["peers"]:
-        status = statuses.get(peer["id"])
-        rows.append(
-            {
-                "id": peer["id"],
-                "position": peer["position"],
-                "role": _role(peer, status),
-                "voter": peer["voter"],
-                "raft_addr": peer.get("raft_addr"),
-                "http_addr": peer["http_addr"],
-                "applied_index": status and status["applied_index"],
-            }
-        )
-    return rows
-
-
-def _role(peer: dict[str, Any], status: dict[str, Any] | None) -> str:
-    """Return a member's role. A response over HTTP does not prove that it can vote."""
-    if status is None:
-        return "unreachable"
-    if not peer["connected"]:
-        return "rejected" if peer["voter"] and not status["last_index"] else "disconnected"
-    return str(status["state"]).lower() if peer["voter"] else "learner"
-
-
-@click.group(short_help="List, add and remove the members of the cluster.")
-def members() -> None:
-    """List, add and remove the members of the cluster."""
-
-
-@members.command("list")
-@connection_options
-@commands.as_json
-def list_members(connection: Connection, as_json: bool) -> None:
-    """List the members with their roles and addresses.
-
-    A learner is a new or repaired member that is still catching up, and does not vote yet. A
-    rejected node has lost its data, and its repair has not begun. A disconnected node is running,
-    but has no connection to the leader.
-    """
-    terminal.print_table(_MEMBER_COLUMNS, _fetch_members(connection), always_json=as_json)
-
-
-@members.command("add")
-@connection_options
-@click.argument("node_id", metavar="ID", callback=check_utf8)
-@click.option("--raft_addr", required=True, metavar="HOST:PORT", help="Its address for nodes.")
-@click.option("--http_addr", required=True, metavar="HOST:PORT", help="Its address for clients.")
-def add_member(connection: Connection, node_id: str, raft_addr: str, http_addr: str) -> None:
-    """Add the node ID to the cluster.
-
-    Start the node with --join, and list it in --peers at the position that this command prints. It
-    starts to vote once it has caught up.
-    """
-    body = {"action": "add", "id": node_id, "raft_addr": raft_addr, "http_addr": http_addr}
-    position = connection.request("POST", "/admin/members", body=body)["position"]
-    terminal.echo(f"added {terminal.escape(node_id)} at position {position}")
-
-
-@members.command("remove")
-@connection_options
-@click.argument("node_id", metavar="ID", callback=check_utf8)
-@click.option(
-    "--force", is_flag=True, help="Remove the node even if the cluster then lacks a majority."
-)
-def remove_member(connection: Connection, node_id: str, force: bool) -> None:
-    """Remove the node ID from the cluster. If the node is running, it exits."""
-    # The leader checks this too, unless it runs an earlier release.
-    voters = [row for row in _fetch_members(connection) if row["voter"]]
-    remaining = [row for row in voters if row["id"] != node_id]
-    unreachable = [str(row["id"]) for row in remaining if row["role"] in _UNAVAILABLE_ROLES]
-    if len(remaining) < len(voters) and 2 * len(unreachable) >= len(remaining) > 0 and not force:
-        commands.fail(
-            f"removing {node_id} would leave the cluster without a majority, because of these "
-            f"unavailable nodes: {', '.join(unreachable)}. Start or remove them first, or pass "
-            "--force.",
-            1,
-        )
-    # An earlier release rejects the field `force`, so send it only if the leader requires it.
-    send = partial(connection.request, "POST", "/admin/members")
-    body = {"action": "remove", "id": node_id}
-    if not send(body=body, tolerate=lambda error: force and error.body.get("status") == "majority"):
-        send(body={**body, "force": True})
-    terminal.echo(f"removed {terminal.escape(node_id)}")
 
 
 @click.command(short_help="Transfer the leadership of the cluster to another node.")
@@ -122,9 +15,8 @@ def remove_member(connection: Connection, node_id: str, force: bool) -> None:
 def transfer(connection: Connection, target: str | None) -> None:
     """Make the node ID the cluster's leader. The default is the most up-to-date follower."""
     leader_id = target
-    if not any(
-        row["id"] == target and row["role"] == "leader" for row in _fetch_members(connection)
-    ):
+    members = commands.run_or_exit(LockMembers(*connection).fetch()).members
+    if not any(each.id == target and each.details["role"] == "leader" for each in members):
         body = {"target": target}
         leader_id = connection.request("POST", "/admin/transfer", body=body)["leader_id"]
     terminal.echo(f"{terminal.escape(str(leader_id))} is the leader")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from lock_manager.cli import backups, cluster, doctor, holders, jobs
+from lock_manager.cli.members import LockMembers
 from lock_manager.cli.program import main
+from lock_manager.vendor.nodekit.cli.members import group as members
 
 __all__ = ["main"]
 
@@ -13,7 +15,6 @@ for subcommand in (
     holders.leader,
     holders.locks,
     holders.release,
-    cluster.members,
     cluster.transfer,
     cluster.recover,
     doctor.doctor,
@@ -22,3 +23,4 @@ for subcommand in (
     backups.raise_tokens,
 ):
     main.add_command(subcommand)
+members.add_to(main, LockMembers)

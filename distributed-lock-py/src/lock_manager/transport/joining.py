@@ -51,6 +51,8 @@ async def send_join_request(
     config: Config, member_addr: str, client_ssl: ssl.SSLContext | None
 ) -> JoinResponse:
     """Request admission from one member. A failed connection is returned as a rejection."""
+    if config.cluster_secret is not None and config.cluster_secret.file is not None:
+        config.cluster_secret.file.poll(settle=False)  # This link is too short-lived to do so.
     responses: asyncio.Queue[JoinResponse] = asyncio.Queue()
 
     def fail(reason: str) -> None:

@@ -70,7 +70,7 @@ def run(
 def test_help_lists_every_command(run: Run) -> None:
     listing = run("secure-store", "--help").stdout.partition("Commands:\n")[2].partition("\n\n")[0]
     names = [line.split()[0] for line in listing.splitlines()]
-    assert names == sorted(f"{ADMIN_COMMANDS} {CLIENT_COMMANDS} dev serve witness".split())
+    assert names == sorted(f"{ADMIN_COMMANDS} {CLIENT_COMMANDS} dev members serve witness".split())
 
 
 @pytest.mark.parametrize("program", ["main.py", "secure-store"])

@@ -1,0 +1,117 @@
+"""The cache's side of the `members` commands."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from mesi_cache.vendor.nodekit.cli.members.adapter import (
+    Adapter,
+    Member,
+    Membership,
+    MemberState,
+    NotMemberError,
+    strip_scheme,
+)
+from mesi_cache.vendor.nodekit.cli.members.changes import ChangeError
+from mesi_cache.vendor.nodekit.client.admin_client import RejectedError
+from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
+from mesi_cache.vendor.nodekit.config.errors import ConfigError
+from mesi_cache.vendor.nodekit.formats import encoding
+
+REMOVAL_WAIT_S = 10.0  # The members verify their keys and agree on a view before they respond.
+
+
+def _load_secret(_: click.Context, __: click.Parameter, path: str | None) -> ClusterSecret | None:
+    if path is None:
+        text = encoding.strip(os.environ.get("CLUSTER_SECRET", ""))
+        return ClusterSecret(text.encode()) if text else None
+    try:
+        return ClusterSecret(Path(path).expanduser())
+    except ConfigError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def _encode_secret(secret: ClusterSecret) -> bytes:
+    if any(byte < ord(" ") for value in secret.values for byte in value):
+        raise ChangeError("cannot send a cluster secret that contains a control character", 2)
+    return "".join(f"{name}: {text}\r\n" for name, text in secret.headers().items()).encode()
+
+
+class CacheMembers(Adapter):
+    """The member list of the cache."""
+
+    columns = ("backup",)
+    remove_options = (
+        click.Option(
+            ["--cluster_secret_file", "secret"],
+            envvar="MESI_CACHE_CLUSTER_SECRET_FILE",
+            show_envvar=True,
+            callback=_load_secret,
+            metavar="FILE",
+            help="File with the cluster secret, if the nodes have one.  [default: $CLUSTER_SECRET]",
+        ),
+    )
+
+    async def read_membership(self) -> Membership:
+        """Return the members, including those that are handing over their keys."""
+        responder = (await self.get("/status"))["id"]
+        body = await self.get("/members")
+        change = body["change"] or {"joining": (), "leaving": ()}
+        is_listed = any(row["id"] == responder for row in body["members"])
+        if not (body["version"] and (is_listed or body["change"])):
+            raise NotMemberError(responder)
+        states = dict.fromkeys(change["joining"], MemberState.JOINING)
+        states |= dict.fromkeys(change["leaving"], MemberState.LEAVING)
+        # Release 0.4.0 reports only the URL of a member that is leaving.
+        rows = {url: {"id": None, "connected": False} for url in states}
+        rows |= {row["url"]: row for row in (*change.get("leaving_members", ()), *body["members"])}
+        members = [
+            _describe(url, rows[url], states.get(url, MemberState.MEMBER)) for url in sorted(rows)
+        ]
+        return Membership(members, min(rows).partition(":")[0], _describe_activity(body))
+
+    async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
+        """Remove one running member, or all lost members, each of which would block a change."""
+        batch, secret = members if is_lost else members[:1], self.options["secret"]
+        await self.request(
+            "POST",
+            "/admin/leave",
+            body={"addr": ",".join(member.addr for member in batch), "lost": is_lost},
+            raw_headers=_encode_secret(secret) if secret else b"",
+            wait_s=REMOVAL_WAIT_S,
+        )
+        return batch
+
+    def is_transient(self, error: RejectedError) -> bool:
+        """Return whether another change is in progress, or has removed the member already."""
+        return error.body.get("error") in ("Another change is in progress", "No such member")
+
+    def describe_rejection(self, error: RejectedError) -> str:
+        """Name this command's options instead of the request's fields."""
+        if absent := error.body.get("absent"):
+            return (
+                f"these members are down: {', '.join(map(strip_scheme, absent))}. Start them, or "
+                "pass --lost and name all of them"
+            )
+        if error.body.get("error") == "Cluster secret required":
+            return f"{error}: pass the nodes' secret as --cluster_secret_file or $CLUSTER_SECRET"
+        return str(error)
+
+
+def _describe(url: str, row: Mapping[str, Any], state: MemberState) -> Member:
+    return Member(
+        row["id"], strip_scheme(url), state, row["connected"], {"backup": row.get("state")}
+    )
+
+
+def _describe_activity(body: Mapping[str, Any]) -> str:
+    if change := body["change"]:
+        sources = ", ".join(map(strip_scheme, change["waits_for"]))
+        return f"handing over keys, waiting for {sources}" if sources else "handing over keys"
+    state = body["backups"]["state"]
+    return "" if state in ("in_sync", "off") else f"creating the backups (their state is {state})"

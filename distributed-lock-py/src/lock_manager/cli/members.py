@@ -1,0 +1,153 @@
+"""The lock manager's side of the `members` commands."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from lock_manager.cli.program import describe_rejection
+from lock_manager.vendor.nodekit.cli import commands
+from lock_manager.vendor.nodekit.cli.members.adapter import (
+    Adapter,
+    Member,
+    Membership,
+    MemberState,
+    NotMemberError,
+)
+from lock_manager.vendor.nodekit.cli.members.changes import ChangeError
+from lock_manager.vendor.nodekit.client.admin_client import RejectedError
+
+_UNAVAILABLE_ROLES = ("unreachable", "rejected", "disconnected")
+_TRANSIENT_REASONS = ("in_progress", "not_ready", "transferring")
+
+
+class LockMembers(Adapter):
+    """The members in the Raft configuration, preferably in that of the leader."""
+
+    columns = ("position", "role", "raft_addr", "applied_index")
+    add_options = (
+        click.Option(
+            ["--raft_addr"],
+            metavar="HOST:PORT",
+            help="With --http_addr, add the ID NODE now, and print its position in --peers.",
+        ),
+        click.Option(["--http_addr"], metavar="HOST:PORT", help="The node's address for clients."),
+    )
+    remove_options = (
+        click.Option(
+            ["--force"],
+            is_flag=True,
+            help="Remove the node even if the cluster then lacks a majority.",
+        ),
+    )
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._members: list[Member] = []
+        # For each term and configuration, the last index of the log in which it was first seen.
+        # `/status` shows a configuration before it is committed, and does not show its index.
+        self._last_indexes: dict[object, int] = {}
+
+    async def read_membership(self) -> Membership:
+        """Return the members according to the node with the highest term."""
+        nodes = (await self.get("/nodes"))["nodes"]
+        statuses = {node["status"]["id"]: node["status"] for node in nodes if "status" in node}
+        newest = max(statuses.values(), key=lambda each: (each["term"], each["state"] == "LEADER"))
+        if not newest["peers"]:
+            raise NotMemberError(newest["id"])
+        self._members = [_describe(peer, statuses.get(peer["id"])) for peer in newest["peers"]]
+        scheme = nodes[0]["url"].partition(":")[0]
+        return Membership(self._members, scheme, self._describe_activity(newest))
+
+    def _describe_activity(self, status: Mapping[str, Any]) -> str:
+        if status["state"] != "LEADER":
+            return "waiting for a leader"
+        key = status["term"], *((peer["position"], peer["voter"]) for peer in status["peers"])
+        if status["commit_index"] < self._last_indexes.setdefault(key, status["last_index"]):
+            return "waiting for a majority to store the member list"
+        return ""
+
+    def describe_progress(self, member: Member) -> str:
+        """Return how much of the log a learner has applied."""
+        total = max(each.details["applied_index"] or 0 for each in self._members)
+        return (
+            f"{member.name} is copying the log: entry {member.details['applied_index']} of {total}"
+        )
+
+    def addresses(self, member: Member) -> Sequence[str]:
+        """Return a member's HTTP address and its Raft address."""
+        return member.addr, member.details["raft_addr"]
+
+    async def register(self, node: str) -> Mapping[str, Any] | None:
+        """Add a node whose two addresses are given, for a start with the Boolean `--join`."""
+        if all(value is None for value in self.options.values()):
+            return None
+        if None in self.options.values():
+            raise click.UsageError("--raft_addr and --http_addr must be given together.")
+        body = {"action": "add", "id": node, **self.options}
+        try:
+            return dict(await self.request("POST", "/admin/members", body=body))
+        except RejectedError as error:
+            commands.fail(f"request rejected: {describe_rejection(error)}", 1)
+
+    async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
+        """Remove one member. A disconnected one goes first, which preserves the majority."""
+        member, force = min(members, key=lambda each: each.connected), self.options["force"]
+        if not force:
+            self._require_majority_without(member)
+        body = {"action": "remove", "id": member.id}
+        try:
+            await self.request("POST", "/admin/members", body=body)
+        except RejectedError as error:
+            # An earlier release rejects the field `force`, so send it only if it is required.
+            if not (force and error.body.get("status") == "majority"):
+                raise
+            await self.request("POST", "/admin/members", body={**body, "force": True})
+        return (member,)
+
+    def _require_majority_without(self, member: Member) -> None:
+        """Repeat the leader's check, which a leader of an earlier release lacks."""
+        remaining = [each for each in self._members if each.details["voter"] and each != member]
+        unavailable = [each.name for each in remaining if not each.connected]
+        if member.details["voter"] and 2 * len(unavailable) >= len(remaining) > 0:
+            raise ChangeError(
+                f"removing {member.name} would leave the cluster without a majority, because of "
+                f"these unavailable nodes: {', '.join(unavailable)}. Start or remove them first, "
+                "or pass --force."
+            )
+
+    def is_transient(self, error: RejectedError) -> bool:
+        """Return whether another change is in progress, or has removed the member already."""
+        return (
+            error.body.get("reason") in _TRANSIENT_REASONS
+            or error.body.get("error") == "Not a member"
+        )
+
+    def describe_rejection(self, error: RejectedError) -> str:
+        """Include the fields that name the cause."""
+        return describe_rejection(error)
+
+
+def _describe(peer: dict[str, Any], status: dict[str, Any] | None) -> Member:
+    role = _role(peer, status)
+    details = {
+        "position": peer["position"],
+        "role": role,
+        "voter": peer["voter"],
+        "raft_addr": peer.get("raft_addr"),
+        "http_addr": peer["http_addr"],
+        "applied_index": status and status["applied_index"],
+    }
+    state = MemberState.MEMBER if peer["voter"] else MemberState.JOINING
+    return Member(peer["id"], peer["http_addr"], state, role not in _UNAVAILABLE_ROLES, details)
+
+
+def _role(peer: dict[str, Any], status: dict[str, Any] | None) -> str:
+    """Return a member's role. A response over HTTP does not prove that it can vote."""
+    if status is None:
+        return "unreachable"
+    if not peer["connected"]:
+        return "rejected" if peer["voter"] and not status["last_index"] else "disconnected"
+    return str(status["state"]).lower() if peer["voter"] else "learner"
