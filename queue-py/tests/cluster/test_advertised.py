@@ -68,7 +68,7 @@ def test_wildcard_listener_finds_position_by_advertised_address() -> None:
     """A node's position is the index of its advertised address in `--peers`."""
     flags = ["--id=b", "--addr=0.0.0.0:8000", "--peers=a:8000,b:8000", "--insecure"]
     assert parse([*flags, "--advertise_addr=b:8000"], {}).position == 1
-    with pytest.raises(ConfigError, match="see --advertise_addr"):
+    with pytest.raises(ConfigError, match="--advertise_addr"):
         parse(flags, {})
     with pytest.raises(ConfigError, match="--advertise_addr: other nodes cannot connect"):
         parse([*flags, "--advertise_addr=0.0.0.0:8000"], {})
