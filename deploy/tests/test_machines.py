@@ -156,8 +156,10 @@ def test_reboot_of_all_machines_with_a_late_address_and_a_late_name(site):
     assert site.contains("latest")
 
 
-def test_added_machine_becomes_a_member(site):
+def test_machine_is_added_and_removed(site):
     if site.is_store:
         pytest.skip("a pair has no further members")
     site.follow(shell_commands("deploy/machines.md", "Add a machine"))
     assert "host4:8000" in site.operate(f"{site.command} members list")
+    site.follow(shell_commands("deploy/machines.md", "Remove a machine"))
+    assert "host4:8000" not in site.operate(f"{site.command} members list")
