@@ -121,7 +121,7 @@ class Config(settings.NodeConfig):
         default=0,
     )
     snapshot_entries: int = setting(
-        positive_int, "Number of log entries between snapshots.", default=20_000
+        positive_int, "Maximum number of log entries between snapshots.", default=20_000
     )
     position: int = field(init=False, default=0)
     has_peers_flag: bool = field(init=False, default=False)

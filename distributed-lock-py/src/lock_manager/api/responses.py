@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from lock_manager.core.locks.dedup import MAX_CACHED_REPLIES, MAX_SESSIONS
 from lock_manager.core.locks.replies import (
     Acquired,
     AlreadyWaiting,
@@ -23,6 +24,7 @@ from lock_manager.core.locks.replies import (
     RequestReused,
     Restored,
     RestoreInProgress,
+    Superseded,
     TimedOut,
     TooManyRequests,
     WithdrawDone,
@@ -75,10 +77,23 @@ def response_body(reply: Reply) -> dict[str, object]:
             raise ApiError(409, "Lock not held", lock_name=lock_name, client_id=client_id)
         case RequestReused(request_id):
             raise ApiError(422, "Request id reused with another body", request_id=request_id)
+        case Superseded():
+            raise ApiError(
+                422,
+                "Request was superseded",
+                detail="Its session has continued with a higher number",
+            )
         case Malformed(problem):
             raise ApiError(400, "Invalid field", detail=problem)
         case TooManyRequests():
-            raise ApiError(503, "Too many request ids to remember", headers={"Retry-After": "10"})
+            raise ApiError(
+                503,
+                "Too many request ids to remember",
+                headers={"Retry-After": "10"},
+                definite=True,
+                detail=f"The cluster keeps at most {MAX_CACHED_REPLIES:,} request IDs and "
+                f"{MAX_SESSIONS:,} sessions, each for 10 minutes. Retry when some have expired.",
+            )
         case Restored(min_fencing_token):
             return {"status": "restored", "min_fencing_token": min_fencing_token}
         case NotEmpty(lock_count):

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import logging
 import math
-import secrets
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
 from typing import Any
 from urllib.parse import quote
 
@@ -30,6 +28,7 @@ from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease, tokens_by_name
 from lock_manager.client.specs import LockSpec, check_name
 from lock_manager.vendor.nodekit.client.errors import WaitElapsedError
+from lock_manager.vendor.nodekit.client.numbering import NumberedRequest, RequestNumbering
 
 MAX_WAIT_MS = 86_400_000  # The server's limit. A longer wait consists of several requests.
 WATCH_WAIT_MS = 30_000
@@ -85,6 +84,8 @@ class Acquisition:
         holds_other_locks: Whether the caller holds a lock while it waits for these.
         holding: Those locks. With None, the cluster assumes that they are all of the client's.
         sent_s: When the latest acquire request was created.
+        request: The number of that request. It stays open for as long as the client may withdraw
+            the request, because the cluster needs the cached reply for that.
         request_body: The acquire request, for as long as it may have granted locks.
         rejection: The response to that request, if it was an error.
         lease: The grant, once it has arrived.
@@ -93,6 +94,7 @@ class Acquisition:
     holds_other_locks = False
     holding: Holding | None = None
     sent_s = 0.0
+    request: NumberedRequest | None = None
     request_body: dict[str, Any] | None = None
     rejection: Reply | None = None
     lease: Lease | None = None
@@ -107,6 +109,11 @@ class Acquisition:
         if self.holding is not None:
             # That caller may be waiting for a parent task that does not wait for its children.
             self.holding.inherited.clear()
+
+    def close_request(self, status: int | None = None) -> None:
+        """Let the cluster forget the latest acquire request."""
+        if self.request is not None:
+            self.request.close(status)
 
     def check_canceled(self) -> None:
         """Raise an exception if the attempt must stop. A task is canceled directly instead."""
@@ -124,9 +131,8 @@ class LockProtocol:
         self.cluster = cluster
         self._timeout_s = timeout_s
         self._now = cluster.transport.now
-        self._request_counter = count(1)
+        self._numbering = RequestNumbering()
         self._close_count = 0  # How often `end_observers` was called.
-        self._id = secrets.token_hex(8)  # Makes request IDs unique across clients.
         self._omit_holding_until_s = -math.inf
 
     # Acquiring
@@ -155,6 +161,7 @@ class LockProtocol:
             if reply.status == 200:
                 return await self._begin_lease(acquisition, reply)
             acquisition.rejection = reply
+            acquisition.close_request(reply.status)
             status = reply.body.get("status")
             if status == "deadlock" and not acquisition.holds_other_locks:
                 # Release 0.4.0 treats all callers that share a client ID as one. This caller holds
@@ -168,10 +175,11 @@ class LockProtocol:
 
     async def _send_acquire(self, acquisition: Acquisition, wait_ms: int) -> Reply:
         acquisition.request_body = acquisition.rejection = None
+        acquisition.request = self._numbering.open()
         body = {
             **acquisition.spec.fields,
             "client_id": acquisition.client_id,
-            "request_id": self._new_request_id(),
+            "request_id": acquisition.request.key,
             "wait_ms": wait_ms,
         }
 
@@ -212,6 +220,7 @@ class LockProtocol:
         clock = self._now
         lease = Lease(acquisition.client_id, reply.body, acquisition.spec.options.ttl_ms, clock)
         acquisition.lease = lease
+        acquisition.close_request()
         remaining_ms = reply.body["expires_in_ms"]
         remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
         if clock() - reply.sent_s < remaining_s / 2:
@@ -225,10 +234,6 @@ class LockProtocol:
         if lease.lost:
             raise lease_lost(acquisition.spec.names)
         return lease
-
-    def _new_request_id(self) -> str:
-        """Return a new request ID, which all retries of the request must use."""
-        return f"{self._id}.{next(self._request_counter)}"
 
     # Renewing
 
@@ -274,6 +279,7 @@ class LockProtocol:
             await self._release_remaining(names, body["client_id"], acquisition.rejection)
         elif body is not None and not await self._withdraw(acquisition, body):
             await self._abort_acquire(names, body)
+        acquisition.close_request()
 
     @staticmethod
     def needs_clean_up(acquisition: Acquisition) -> bool:
@@ -354,14 +360,11 @@ class LockProtocol:
         self, owner: str, name: str, *, keep_trying: bool = True, **fields: object
     ) -> Reply:
         """Release a lock. With `keep_trying`, retry for as long as the outcome is unknown."""
-        body = {
-            "lock_name": name,
-            "client_id": owner,
-            "request_id": self._new_request_id(),
-            **fields,
-        }
+        request = self._numbering.open()
+        body = {"lock_name": name, "client_id": owner, "request_id": request.key, **fields}
         final_errors = () if keep_trying else (Unavailable,)
         reply = await self._post_until_decided("/release", body, name, final_errors)
+        request.close(reply.status)
         # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
         if reply.status not in (200, 409, 422):
             log.warning("could not release %s: %s", name, reply.body.get("error"))

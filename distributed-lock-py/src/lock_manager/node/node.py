@@ -35,10 +35,13 @@ from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
     COMMAND_RULES,
     DATA_LOSS_COMMANDS,
+    RULES_VERSION,
+    SESSION_RULES,
     Acquire,
     Batch,
     CallerAcquire,
     Command,
+    EnableSessions,
     ForceRelease,
     LeaderStarted,
     RaiseTokens,
@@ -117,7 +120,7 @@ HEALTH_CHECK_INTERVAL_S = 0.1
 REMOVAL_GRACE_S = 60.0
 REMOVED_REASON = "this node was removed from the cluster"
 LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
-# After a snapshot, one tenth of `snapshot_entries` is kept for followers that lag slightly.
+# After a snapshot, one tenth of the interval's entries is kept for followers that lag slightly.
 RETAINED_ENTRIES_DIVISOR = 10
 
 
@@ -190,6 +193,7 @@ class LockNode:
             is_disk_full=lambda: self._disk.is_full,
         )
         self._early_snapshots = EarlySnapshotPacer()
+        self._snapshot_interval = config.snapshot_entries  # Fewer entries if they were large.
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
@@ -546,6 +550,7 @@ class LockNode:
         if entry.kind is not EntryKind.COMMAND:
             self._machine.applied_index = entry.index
             return
+        self._early_snapshots.log_bytes += len(entry.payload)
         batch = proposed.batch if proposed is not None else decode_batch(entry.payload)
         outcomes = self._machine.apply(entry.index, batch)
         follow_up: list[Command] = []
@@ -606,12 +611,12 @@ class LockNode:
         self._snapshot_if_needed()
 
     def _snapshot_if_needed(self) -> None:
-        """Start a snapshot if enough entries have been applied since the last one.
+        """Start a snapshot if enough entries or bytes have been applied since the last one.
 
         On a full disk, one entry is enough, because only a snapshot frees the space of released
         locks.
         """
-        is_early = (
+        is_early = self._early_snapshots.is_log_large() or (
             self._disk.is_full
             and self._applied_index == self._core.commit_index
             and self._early_snapshots.is_due(self._loop.time(), self._machine)
@@ -619,11 +624,12 @@ class LockNode:
         min_entries = 1 if is_early else self._config.snapshot_entries
         entries_since_snapshot = self._applied_index - self._core.snapshot_index
         if entries_since_snapshot >= min_entries and not self._snapshots.is_writing:
+            self._snapshot_interval = min(entries_since_snapshot, self._config.snapshot_entries)
             self._early_snapshots.record_start(self._machine)
             self._snapshots.start_writing(self._machine)
 
     def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
-        keep_entries = self._config.snapshot_entries // RETAINED_ENTRIES_DIVISOR
+        keep_entries = self._snapshot_interval // RETAINED_ENTRIES_DIVISOR
         self._core.snapshot_taken(index, data, 0 if self._disk.is_full else keep_entries)
         self._early_snapshots.record_end(self._loop.time(), len(data))
         self._metrics.snapshots += 1
@@ -736,13 +742,8 @@ class LockNode:
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if self._awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
             raise awaiting_restore_error()
-        if type(command) is CallerAcquire and not self._upgrade_gate.allows(
-            COMMAND_RULES[CallerAcquire]
-        ):
-            command = command.without_holding()
-        if (rules := COMMAND_RULES.get(type(command))) is not None:
-            self._upgrade_gate.check_members(rules)
-            self._upgrade_gate.exclude_peers_below(rules)
+        if self._machine.required_rules < RULES_VERSION:
+            command = self._pass_upgrade_gate(command)
         if isinstance(command, ForceRelease):
             log.warning(
                 "an operator is force-releasing lock %r (client %r): %s",
@@ -753,6 +754,22 @@ class LockNode:
         request = self._proposals.submit(command, listener)
         self._wake()
         return request
+
+    def _pass_upgrade_gate(self, command: Command) -> Command:
+        """Return the command in a form that all members support, or raise `ApiError` (409)."""
+        if type(command) is CallerAcquire and not self._upgrade_gate.allows(
+            COMMAND_RULES[CallerAcquire]
+        ):
+            command = command.without_holding()
+        if (rules := COMMAND_RULES.get(type(command))) is not None:
+            self._upgrade_gate.check_members(rules)
+            self._upgrade_gate.exclude_peers_below(rules)
+        if self._machine.needs_sessions_enabled(command) and self._upgrade_gate.allows(
+            SESSION_RULES
+        ):
+            self._upgrade_gate.exclude_peers_below(SESSION_RULES)
+            self._proposals.submit(EnableSessions(), None)  # Repeating it has no effect.
+        return command
 
     def abandon(self, request: PendingRequest) -> None:
         """Cancel a request whose client has disconnected."""

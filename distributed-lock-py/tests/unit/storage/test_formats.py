@@ -26,6 +26,9 @@ uses `auto_vacuum`. Its log grants ann the lock `a`.
 `seventh-format.zip` contains a single node with rules version 4. Its snapshot has a waiter with
 `holding` and the withdrawn request `early`. Its log has another such waiter, and withdraws `late`.
 
+`eighth-format.zip` contains a single node with rules version 5. Its snapshot has a session whose
+latest request has the number 2. Its log starts a second session with the same number.
+
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
@@ -50,7 +53,14 @@ from lock_manager.core.locks.commands import (
     fingerprint,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.replies import Acquired, LeaseLost, Queued, Renewed, Withdrawn
+from lock_manager.core.locks.replies import (
+    Acquired,
+    LeaseLost,
+    Queued,
+    Renewed,
+    Superseded,
+    Withdrawn,
+)
 from lock_manager.core.raft import EntryKind, RaftConfig, RaftCore, RestoredState
 from lock_manager.core.raft.messages import Configuration
 from lock_manager.storage import Owner, Store
@@ -274,3 +284,17 @@ async def test_seventh_format_is_readable(tmp_path: Path) -> None:
     copies = [Acquire("ann", (LockRequest("c"),), request_id=name) for name in ("early", "late")]
     outcomes = machine.apply(machine.applied_index + 1, Batch(machine.now_ms, copies))
     assert outcomes.replies == [Withdrawn()] * 2
+
+
+async def test_eighth_format_is_readable(tmp_path: Path) -> None:
+    shutil.unpack_archive(FIXTURES / "eighth-format.zip", tmp_path)
+    store = open_store(tmp_path / "node1")
+    machine = snapshot.restore(store.restored.snapshot.data)
+    assert len(machine.reply_cache.sessions) == 1
+    for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
+        machine.apply(index, batch)
+    await store.close()
+    keys = [f"session:{session:024}:1" for session in (1, 2)]
+    copies = [Acquire("ann", (LockRequest("c"),), request_id=key) for key in keys]
+    outcomes = machine.apply(machine.applied_index + 1, Batch(machine.now_ms, copies))
+    assert outcomes.replies == [Superseded()] * 2

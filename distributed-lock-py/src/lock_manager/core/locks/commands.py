@@ -177,6 +177,13 @@ class LeaderStarted(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """A command in the first batch of each term. It marks all existing waiters as disconnected."""
 
 
+class EnableSessions(msgspec.Struct, frozen=True, array_like=True, tag=15):
+    """A command that permanently switches the reply cache to `SESSION_RULES`.
+
+    Numbered request IDs then use sessions, and a full cache no longer prevents releasing a lock.
+    """
+
+
 class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """A command that makes all later fencing tokens higher than `token_floor`.
 
@@ -229,12 +236,13 @@ Command = (
     | Undelivered
     | ForceRelease
     | LeaderStarted
+    | EnableSessions
     | RaiseTokens
     | Restore
 )
 
 
-RULES_VERSION = 4
+RULES_VERSION = 5
 """The newest version of the state machine's behavior.
 
 The leader records in each batch the newest version that all members support. Any change in the
@@ -245,6 +253,7 @@ still produces the same state.
 `DATA_LOSS_COMMANDS` also make the keepalives of unknown clients fail.
 """
 BASE_RULES_VERSION = 1  # The version that every node supports.
+SESSION_RULES = 5
 COMMAND_RULES: dict[type[Command], int] = {
     AcquireWithOptions: 2,
     RaiseTokens: 2,
@@ -252,6 +261,7 @@ COMMAND_RULES: dict[type[Command], int] = {
     Revoke: 3,
     CallerAcquire: 4,
     Withdraw: 4,
+    EnableSessions: SESSION_RULES,
 }
 DATA_LOSS_COMMANDS = (RaiseTokens, Restore)
 DATA_LOSS_RULES = 3

@@ -2,6 +2,9 @@
 
 Only requests with a `request_id` are cached. A reply is kept for `RETAIN_MS` of cluster time. A
 request that is waiting for a lock is kept for as long as it waits.
+
+The Python clients number their requests (see nodekit's `sessions.py`). The key of such a request is
+its session ID, so each reply replaces the previous one of its session.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from collections.abc import Iterable
 import msgspec
 
 from lock_manager.core.locks.replies import Reply
+from lock_manager.vendor.nodekit.sessions import SESSION_PREFIX, SessionTable
 
 RETAIN_MS = 600_000
 # Each entry takes about 250 bytes. When the cache is full, new request IDs are rejected, because
 # evicting an entry early could let a retry take effect twice.
 MAX_CACHED_REPLIES = 4_000_000
+MAX_SESSIONS = 2_000_000  # A separate limit, so that other request IDs cannot crowd sessions out.
 BLOCK_SIZE = 500
 
 
@@ -33,7 +38,7 @@ def request_key(client_id: str, request_id: str) -> str:
     """Return the cache key of a request, or an empty string if it has no ID.
 
     A single string takes half the memory of a tuple. The length prefix keeps the boundary between
-    the two IDs unambiguous.
+    the two IDs unambiguous, and distinguishes the key from a session ID.
     """
     return f"{len(client_id)}:{client_id}{request_id}" if request_id else ""
 
@@ -69,33 +74,56 @@ class ReplyCache:
     memory of the objects, and in blocks, which a snapshot can read without copying them first.
     """
 
-    __slots__ = ("_blocks", "_by_key", "_evicted_count")
+    __slots__ = ("_blocks", "_by_key", "_evicted_count", "sessions")
 
     def __init__(self) -> None:
         self._by_key: dict[str, bytes] = {}  # Each value is an encoded `CachedReply`.
         self._blocks: deque[ReplyBlock] = deque()  # The replies in order of expiry. None is empty.
         self._evicted_count = 0  # The rows at the start of the first block that have been evicted.
+        self.sessions = SessionTable(RETAIN_MS)  # Each response is an encoded `CachedReply`.
 
     def __len__(self) -> int:
-        return len(self._by_key)
+        return len(self._by_key) + len(self.sessions)
 
     @property
     def is_full(self) -> bool:
-        """Whether new request IDs must be rejected."""
+        """Whether new request IDs without a session must be rejected."""
         return len(self._by_key) >= MAX_CACHED_REPLIES
+
+    @property
+    def has_max_sessions(self) -> bool:
+        """Whether new sessions must be rejected."""
+        return len(self.sessions) >= MAX_SESSIONS
 
     def get(self, key: str) -> CachedReply | None:
         """Return the entry for a request key, or `None`."""
-        entry = self._by_key.get(key)
+        entry = self._encoded_entry(key)
+        return _decode(entry) if entry else None
+
+    def _encoded_entry(self, key: str) -> bytes:
+        row = self.sessions.get(key)
+        return self._by_key.get(key, b"") if row is None else row.response
+
+    def get_without_session(self, client_id: str, request_id: str) -> CachedReply | None:
+        """Return the entry that is stored under a request's own ID, or `None`."""
+        entry = self._by_key.get(request_key(client_id, request_id)) if self._by_key else None
         return None if entry is None else _decode(entry)
 
-    def add_waiting(self, key: str, fingerprint: bytes, ticket: int) -> None:
+    def add_waiting(self, key: str, fingerprint: bytes, ticket: int, now_ms: int) -> None:
         """Record a request that is waiting on `ticket`."""
-        self._by_key[key] = _encode(CachedReply(fingerprint, ticket))
+        entry = _encode(CachedReply(fingerprint, ticket))
+        if key.startswith(SESSION_PREFIX):
+            self.sessions.record(key, entry, now_ms, is_waiting=True)
+        else:
+            self._by_key[key] = entry
 
     def add_reply(self, key: str, fingerprint: bytes, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request."""
-        self._append(now_ms + RETAIN_MS, key, CachedReply(fingerprint, 0, reply))
+        cached = CachedReply(fingerprint, 0, reply)
+        if key.startswith(SESSION_PREFIX):
+            self.sessions.record(key, _encode(cached), now_ms)
+        else:
+            self._append(now_ms + RETAIN_MS, key, cached)
 
     def _append(self, expires_ms: int, key: str, cached: CachedReply) -> None:
         if not self._blocks or len(self._blocks[-1].keys) == BLOCK_SIZE:
@@ -108,17 +136,21 @@ class ReplyCache:
 
     def resolve(self, key: str, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request that was waiting."""
-        self.add_reply(key, _decode(self._by_key[key]).fingerprint, reply, now_ms)
+        self.add_reply(key, _decode(self._encoded_entry(key)).fingerprint, reply, now_ms)
 
-    def discard(self, key: str) -> None:
+    def discard(self, key: str, now_ms: int) -> None:
         """Remove a canceled waiting request, so that a retry is treated as a new request."""
-        del self._by_key[key]
+        if key.startswith(SESSION_PREFIX):
+            self.sessions.record(key, b"", now_ms)  # The session must still reject lower numbers.
+        else:
+            del self._by_key[key]
 
     def evict_expired(self, now_ms: int, limit: int) -> None:
-        """Evict up to `limit` expired replies.
+        """Evict up to `limit` expired replies, and as many expired sessions.
 
         The limit bounds the work per batch, since many replies may expire during an idle period.
         """
+        self.sessions.evict_expired(now_ms, limit)
         blocks = self._blocks
         while limit and blocks and blocks[0].expiry_times_ms[self._evicted_count] <= now_ms:
             del self._by_key[blocks[0].keys[self._evicted_count]]
@@ -129,8 +161,8 @@ class ReplyCache:
                 self._evicted_count = 0
 
     def waiting_rows(self, keys: Iterable[str]) -> list[EncodedRow]:
-        """Return snapshot rows for the given waiting requests. Their expiry time is 0."""
-        return [(0, key, msgspec.Raw(self._by_key[key])) for key in keys]
+        """Return snapshot rows for waiting requests without a session. Their expiry time is 0."""
+        return [(0, key, msgspec.Raw(self._by_key[key])) for key in keys if key in self._by_key]
 
     def freeze(self) -> list[tuple[ReplyBlock, int, int]]:
         """Return each block with the range of its current rows, which later changes leave alone."""

@@ -119,6 +119,9 @@ def _check_tickets(machine: LockMachine) -> None:
             cached = machine.reply_cache.get(ticket.request_key)
             assert cached is not None
             assert cached.ticket == ticket_id
+    waiting_keys = {ticket.request_key for ticket in machine.tickets.values()}
+    for row in machine.reply_cache.sessions.rows():
+        assert row.is_waiting == (row.session_id in waiting_keys)
     epochs = [ticket.epoch for ticket in machine.tickets.values()]
     assert epochs == sorted(epochs), "tickets are not ordered by epoch"
 

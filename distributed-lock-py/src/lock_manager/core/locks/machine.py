@@ -26,12 +26,15 @@ from lock_manager.core.locks.commands import (
     BASE_RULES_VERSION,
     COMMAND_RULES,
     DATA_LOSS_RULES,
+    RULES_VERSION,
+    SESSION_RULES,
     Acquire,
     AcquireWithOptions,
     Batch,
     CallerAcquire,
     Cancel,
     Command,
+    EnableSessions,
     ForceRelease,
     HoldOptions,
     Keepalive,
@@ -71,6 +74,7 @@ from lock_manager.core.locks.replies import (
     Resolution,
     Restored,
     RestoreInProgress,
+    Superseded,
     TimedOut,
     TooManyRequests,
     WithdrawDone,
@@ -79,12 +83,15 @@ from lock_manager.core.locks.replies import (
 from lock_manager.core.locks.state import Hold, Ticket, Waiter, holder_views, weight_of
 from lock_manager.core.locks.table import GRACE_MS, LockTable
 from lock_manager.core.locks.timers import NO_LIMIT, TimerHeap
+from lock_manager.vendor.nodekit.sessions import SupersededError, is_retry, parse_key
 
 # Limits on the work done for one log entry. Expiring a lease takes about 7 µs. The excess is left
 # to later entries, so that a mass expiry does not block the event loop.
 MAX_EXPIRATIONS_PER_BATCH = 1_000
 MAX_EVICTIONS_PER_BATCH = 20_000
 _CLIENT_COMMANDS = (Acquire, Release, ReleaseAll, Keepalive, ForceRelease, Withdraw)
+_CachedCommand = Acquire | Release | Withdraw
+_Admission = str | CachedReply | Superseded | TooManyRequests  # See `LockMachine._admit`.
 
 
 class LockMachine:
@@ -130,6 +137,14 @@ class LockMachine:
             if due_ms is not None and (earliest_ms is None or due_ms < earliest_ms):
                 earliest_ms = due_ms
         return earliest_ms
+
+    def needs_sessions_enabled(self, command: Command) -> bool:
+        """Return whether an `EnableSessions` before this command would change how it is handled."""
+        return (
+            self.required_rules < SESSION_RULES
+            and isinstance(command, _CachedCommand)
+            and (parse_key(command.request_id) is not None or self.reply_cache.is_full)
+        )
 
     def apply(self, index: int, batch: Batch) -> Outcomes:
         """Apply the log entry at `index`.
@@ -180,6 +195,9 @@ class LockMachine:
                 return self._force_release(command)
             case LeaderStarted():
                 return self._on_leader_started()
+            case EnableSessions():
+                self._require_rules(SESSION_RULES)
+                return Done()
             case RaiseTokens():
                 return self._raise_tokens(command)
             case Restore():
@@ -247,7 +265,14 @@ class LockMachine:
                 self._expire_overdue((command.client_id,))
             case ForceRelease(lock_name=lock_name):
                 self._expire_overdue((), (lock_name,))
-            case Cancel() | Undelivered() | LeaderStarted() | RaiseTokens() | Restore():
+            case (
+                Cancel()
+                | Undelivered()
+                | LeaderStarted()
+                | EnableSessions()
+                | RaiseTokens()
+                | Restore()
+            ):
                 pass
             case _:
                 assert_never(command)
@@ -303,20 +328,64 @@ class LockMachine:
                     client.lost = None
                     self.table.remove_client_if_idle(client_id)
 
+    # Retries
+
+    def _admit(self, command: _CachedCommand) -> _Admission:
+        """Look up a command's request ID (guarantee 5).
+
+        Returns:
+            For a new request, the key under which to cache its reply, which is empty if it has no
+            ID. For a retry, the cached entry. Otherwise, the reply that rejects the request.
+        """
+        cache, request_id = self.reply_cache, command.request_id
+        if not request_id:
+            return ""
+        # This also finds a numbered request whose first copy preceded `EnableSessions`.
+        if (cached := cache.get_without_session(command.client_id, request_id)) is not None:
+            return cached
+        if self.required_rules >= SESSION_RULES and (numbered := parse_key(request_id)):
+            return self._admit_numbered(command, numbered[0], numbered[1])
+        if cache.is_full and not self._may_exceed_limit(command):
+            return TooManyRequests()
+        return request_key(command.client_id, request_id)
+
+    def _admit_numbered(self, command: _CachedCommand, session_id: str, number: int) -> _Admission:
+        cache = self.reply_cache
+        if (latest := cache.sessions.get(session_id)) is not None:
+            try:
+                if is_retry(number, latest.number):
+                    return cache.get(session_id) or session_id
+            except SupersededError:
+                return Superseded()
+            if latest.is_waiting and (abandoned := cache.get(session_id)):
+                self._end_ticket(self.tickets[abandoned.ticket], Superseded())
+                self._grant_to_waiters()
+        elif cache.has_max_sessions and not self._may_exceed_limit(command):
+            return TooManyRequests()
+        cache.sessions.advance(session_id, number, self.table.now_ms)
+        return session_id
+
+    def _may_exceed_limit(self, command: _CachedCommand) -> bool:
+        """Return whether a command frees a lock, which a full reply cache must not prevent."""
+        if self.required_rules < SESSION_RULES or not isinstance(command, Release):
+            return False
+        hold = self.table.hold_of(command.lock_name, command.client_id)
+        return hold is not None and command.fencing_token in (0, hold.token)
+
     # Acquiring
 
     def _acquire(self, command: Acquire) -> Reply | Queued:
         options = None
         if isinstance(command, (AcquireWithOptions, CallerAcquire)):
             options = command.options
-            self._require_rules(COMMAND_RULES[type(command)])
-        cache_key = request_key(command.client_id, command.request_id)
-        if cache_key:
-            cached = self.reply_cache.get(cache_key)
-            if cached is not None:
-                return self._replay_acquire(command, cached)
-            if self.reply_cache.is_full:
-                return TooManyRequests()
+            if self.required_rules < RULES_VERSION:
+                self._require_rules(COMMAND_RULES[type(command)])
+        admission = self._admit(command)
+        if isinstance(admission, CachedReply):
+            return self._replay_acquire(command, admission)
+        if not isinstance(admission, str):
+            return admission
+        cache_key = admission
         problem = validation_error(command.lock_requests)
         if problem:
             return Malformed(problem)
@@ -330,9 +399,13 @@ class LockMachine:
         result = self._grant_or_wait(command, options, cache_key)
         if cache_key:
             if isinstance(result, Queued):
-                self.reply_cache.add_waiting(cache_key, command.fingerprint, result.ticket)
+                self.reply_cache.add_waiting(
+                    cache_key, command.fingerprint, result.ticket, self.now_ms
+                )
             else:
-                self.reply_cache.add_reply(cache_key, command.fingerprint, result, self.now_ms)
+                self.reply_cache.add_reply(
+                    cache_key, command.fingerprint, result, self.table.now_ms
+                )
         return result
 
     def _grant_or_wait(
@@ -526,7 +599,7 @@ class LockMachine:
         else:
             self._drop_ticket(ticket)
             if ticket.request_key:
-                self.reply_cache.discard(ticket.request_key)
+                self.reply_cache.discard(ticket.request_key, self.now_ms)
         if not waiter.tickets:
             self.table.dequeue(waiter)
 
@@ -549,15 +622,14 @@ class LockMachine:
         is_revoked = type(command) is Revoke
         if is_revoked:
             self._require_rules(COMMAND_RULES[Revoke])
-        cache_key = request_key(command.client_id, command.request_id)
-        if cache_key:
-            cached = self.reply_cache.get(cache_key)
-            if cached is not None:
-                if cached.fingerprint != command.fingerprint or cached.reply is None:
-                    return RequestReused(command.request_id)
-                return cached.reply
-            if self.reply_cache.is_full:
-                return TooManyRequests()
+        admission = self._admit(command)
+        if isinstance(admission, CachedReply):
+            if admission.fingerprint != command.fingerprint or admission.reply is None:
+                return RequestReused(command.request_id)
+            return admission.reply
+        if not isinstance(admission, str):
+            return admission
+        cache_key = admission
         hold = self.table.hold_of(command.lock_name, command.client_id)
         reply: Reply
         if hold is None or command.fencing_token not in (0, hold.token):
@@ -572,7 +644,7 @@ class LockMachine:
                     self.data_loss.clear_client(command.client_id)
             reply = Released(command.lock_name, command.client_id)
         if cache_key:
-            self.reply_cache.add_reply(cache_key, command.fingerprint, reply, self.now_ms)
+            self.reply_cache.add_reply(cache_key, command.fingerprint, reply, self.table.now_ms)
         return reply
 
     def _release_all(self, command: ReleaseAll) -> Reply:
@@ -622,14 +694,15 @@ class LockMachine:
     def _withdraw(self, command: Withdraw) -> Reply:
         """Undo an acquire. Its ID stays in the reply cache, so a delayed copy has no effect."""
         self._require_rules(COMMAND_RULES[Withdraw])
-        cache_key = request_key(command.client_id, command.request_id)
-        cached = self.reply_cache.get(cache_key)
-        releases = []
-        if cached is None:
-            if self.reply_cache.is_full:
-                return TooManyRequests()
-            self.reply_cache.add_reply(cache_key, b"", Withdrawn(), self.now_ms)
-        elif cached.reply is None:
+        admission = self._admit(command)
+        if isinstance(admission, str):
+            if admission:
+                self.reply_cache.add_reply(admission, b"", Withdrawn(), self.now_ms)
+            return WithdrawDone(found=False)
+        if not isinstance(admission, CachedReply):
+            return admission
+        cached, releases = admission, []
+        if cached.reply is None:
             self._end_ticket(self.tickets[cached.ticket], Withdrawn())
         elif isinstance(cached.reply, Acquired):
             for grant in cached.reply.locks:
@@ -638,7 +711,7 @@ class LockMachine:
                     self._reserve_if_early(hold)
                     self._drop_hold(hold)
                     releases.append(Released(hold.lock_name, hold.client_id))
-        return WithdrawDone(cached is not None and bool(cached.fingerprint), tuple(releases))
+        return WithdrawDone(bool(cached.fingerprint), tuple(releases))
 
     def _cancel(self, command: Cancel) -> Reply:
         ticket = self.tickets.get(command.ticket)

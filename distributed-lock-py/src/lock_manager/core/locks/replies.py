@@ -186,6 +186,10 @@ class WithdrawDone(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=Fals
     releases: tuple[Released, ...] = ()  # The locks that the request had been granted.
 
 
+class Superseded(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+    """The request had no effect, because its session has continued with a higher number."""
+
+
 Reply = (
     Acquired
     | LockBusy
@@ -207,6 +211,7 @@ Reply = (
     | RestoreInProgress
     | Withdrawn
     | WithdrawDone
+    | Superseded
 )
 
 

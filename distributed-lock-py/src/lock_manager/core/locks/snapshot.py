@@ -42,6 +42,7 @@ from lock_manager.core.locks.state import (
     original_id,
     weight_of,
 )
+from lock_manager.vendor.nodekit.sessions import SessionRow
 
 
 class SnapshotError(ValueError):
@@ -107,12 +108,14 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     token_floor: int = 0
     partial_backup_id: str = ""
     data_loss: DataLoss | None = None
+    sessions: list[memoryview] = []  # Each chunk is an encoded list of SessionRow.
 
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
 _lock_rows_decoder = msgspec.msgpack.Decoder(list[_LockRow])
 _cache_rows_decoder = msgspec.msgpack.Decoder(list[CacheRow])
+_session_rows_decoder = msgspec.msgpack.Decoder(list[SessionRow])
 
 ROWS_PER_STEP = 500
 
@@ -136,6 +139,8 @@ class SnapshotWriter:
         self._preserved_locks: dict[Lock, _LockRow] = {}
         self._reply_blocks = deque(machine.reply_cache.freeze())  # Those not encoded yet.
         self._lock_chunks: list[bytes] = []
+        self._session_rows = machine.reply_cache.sessions.rows()
+        self._session_chunks: list[bytes] = []
         waiting_keys = [
             ticket.request_key for ticket in machine.tickets.values() if ticket.request_key
         ]
@@ -210,6 +215,10 @@ class SnapshotWriter:
             block, start, stop = self._reply_blocks.popleft()
             self._request_chunks.append(_encoder.encode(block.rows(start, stop)))
             return True
+        start = len(self._session_chunks) * ROWS_PER_STEP
+        if session_rows := self._session_rows[start : start + ROWS_PER_STEP]:
+            self._session_chunks.append(_encoder.encode(session_rows))
+            return True
         self.close()
         return False
 
@@ -228,7 +237,11 @@ class SnapshotWriter:
         Joining a large snapshot is slow, so the caller may want to do it in another thread.
         """
         parts = [_array_header(len(_Snapshot.__struct_fields__))]
-        chunks_by_field = {"locks": self._lock_chunks, "requests": self._request_chunks}
+        chunks_by_field = {
+            "locks": self._lock_chunks,
+            "requests": self._request_chunks,
+            "sessions": self._session_chunks,
+        }
         for name in _Snapshot.__struct_fields__:
             if name in chunks_by_field:
                 parts.append(_array_header(len(chunks_by_field[name])))
@@ -326,6 +339,9 @@ class SnapshotReader:
             machine.deadlines.schedule(ticket)
         for chunk in snapshot.requests:
             machine.reply_cache.load(_cache_rows_decoder.decode(chunk))
+            yield True
+        for chunk in snapshot.sessions:
+            machine.reply_cache.sessions.load(_session_rows_decoder.decode(chunk))
             yield True
         machine.sweeps.extend(snapshot.sweeps)
         for until_ms, client_id, lock_name in snapshot.lost:
