@@ -13,6 +13,7 @@ from secure_store.core import kv, plan
 from secure_store.core.policy import PolicyError
 from secure_store.core.token_capacity import LimitExceededError
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.sessions import SupersededError
 
 RETRY_HEADERS = {"Retry-After": "1"}
 
@@ -36,6 +37,9 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
             return ApiError(503, str(error), headers=RETRY_HEADERS, definite=False)
         case plan.IdempotencyKeyReusedError():
             return ApiError(422, "Idempotency-Key was used for another request")
+        case SupersededError():
+            detail = "Its session has continued with a higher number"
+            return ApiError(422, "Request was superseded", detail=detail)
         case LimitExceededError():
             return ApiError(507, str(error), detail=error.remedy)
         case PolicyError():

@@ -28,7 +28,7 @@ _STATUS_DESCRIPTIONS = {
     412: "The version does not satisfy If-Match or If-None-Match",
     413: "The request is too large",
     421: "This node is not the primary; `primary` contains the primary's URL",
-    422: "The Idempotency-Key was used for another request",
+    422: "The Idempotency-Key was used for another request, or was superseded in its session",
     429: "Too many invalid tokens or login attempts from this address",
     503: "Temporarily unavailable; if `definite` is false, the outcome is unknown",
     507: "A storage limit has been reached",

@@ -33,6 +33,7 @@ from secure_store.api.schemas import (
     validate_prefix,
 )
 from secure_store.api.service import Service
+from secure_store.core.idempotency import strip_value
 from secure_store.core.large_values import MANIFEST_MARK
 from secure_store.core.plan import (
     CheckOp,
@@ -50,6 +51,7 @@ from secure_store.core.plan import (
 from secure_store.core.policy import Verb
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.http.request import unquote_utf8
+from secure_store.vendor.nodekit.sessions import parse_key
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 IDEMPOTENCY_TTL_MS = 24 * 3_600_000
@@ -128,8 +130,11 @@ async def set_value(context: RequestContext) -> Response:
     access.require(context, "write", key)
     response_body = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
-    _, headers = await submit_write(context, (op,), lambda _: response_body, key=key)
-    # A retry also gets the value from its own request, and never the copy in the cached response.
+    # A retry gets the value from its own request. A node of release 0.4.0 replays the cached body
+    # instead, so the log record must include the value for it. This node's tables never do.
+    is_upgraded = context.service.writes.may_use_sessions()
+    cached_body = strip_value(response_body) if is_upgraded else response_body
+    _, headers = await submit_write(context, (op,), lambda _: cached_body, key=key)
     return Response(response_body, 200, headers)
 
 
@@ -282,10 +287,19 @@ def _build_idempotency(context: RequestContext, key: str, *, has_conditions: boo
     path = unquote_utf8(context.target.partition("?")[0])
     request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
     expires_ms = service.clock.now_ms() + IDEMPOTENCY_TTL_MS
-    plain, grouped = service.authenticator.scope_hashes(context.principal, key)
-    if service.writes.may_group_responses():
-        return Idempotency(grouped, request_hash, expires_ms, plain)
-    return Idempotency(plain, request_hash, expires_ms, grouped)
+    hasher, principal_name = service.authenticator.scope_hasher(), context.principal.name
+    plain, grouped = hasher.hash(principal_name, key)
+    scope_hash, other_hash = (
+        (grouped, plain) if service.writes.may_group_responses() else (plain, grouped)
+    )
+    if (numbered := parse_key(key)) is None:
+        return Idempotency(scope_hash, request_hash, expires_ms, other_hash)
+    session_id, number = numbered
+    session_hash = hasher.hash_session(principal_name, session_id)
+    uses_session = service.writes.may_use_sessions()
+    return Idempotency(
+        scope_hash, request_hash, expires_ms, other_hash, session_hash, number, uses_session
+    )
 
 
 async def list_keys(context: RequestContext) -> Response:

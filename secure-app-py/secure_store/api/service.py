@@ -22,7 +22,7 @@ from secure_store.api.stored_state import StoredState
 from secure_store.api.watch import WatchHub
 from secure_store.core.changes import Change
 from secure_store.core.effects import PromotionResult
-from secure_store.core.idempotency import ScopeHashes
+from secure_store.core.idempotency import ScopeHasher
 from secure_store.core.lease import NO_LEASE
 from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.plan import Write, WriteResult
@@ -165,8 +165,8 @@ class Authenticator(Protocol):
     def new_token_hash(self, token: str) -> bytes:
         """Return the hash under which a token is stored."""
 
-    def scope_hashes(self, principal: Principal, idempotency_key: str) -> ScopeHashes:
-        """Return the hashes that scope an idempotency key to a principal."""
+    def scope_hasher(self) -> ScopeHasher:
+        """Return the hasher that scopes idempotency keys and sessions to a principal."""
 
     def forwarding_mac(self, address: str) -> str | None:
         """Return the MAC that vouches for a caller's address, or None without the cluster's key."""
@@ -249,6 +249,9 @@ class WriteGate(Protocol):
 
     async def ensure_bootstrapped(self) -> None:
         """Make sure that the cluster and its token key exist."""
+
+    def may_use_sessions(self) -> bool:
+        """Return whether both nodes support sessions, and cached responses without values."""
 
     def may_group_responses(self) -> bool:
         """Return whether the other node is connected and looks up grouped scope hashes too."""

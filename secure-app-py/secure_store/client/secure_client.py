@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import ssl
-import time
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -695,7 +693,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
     ) -> NodeResponse:
         """Send a write. Unless it is `repeatable`, it is not retried after an unknown outcome."""
         if idempotency_key is None and repeatable:
-            idempotency_key = _generate_idempotency_key()
+            return await self._session.write_numbered(method, path, msgspec.json.encode(body))
         return await self._session.write(method, path, msgspec.json.encode(body), idempotency_key)
 
 
@@ -746,15 +744,6 @@ def _encode_op(fields: dict[str, Any], name: str) -> dict[str, Any]:
     if (ttl := fields.pop("ttl", None)) is not None:
         fields["ttl_ms"] = merge_milliseconds(f"{name}.ttl", ttl, fields.get("ttl_ms"))
     return {field: _encode_json(value, f"{name}.{field}") for field, value in fields.items()}
-
-
-def _generate_idempotency_key() -> str:
-    """Return a random key that starts with the time, in steps of about 67 ms.
-
-    A node stores the responses for keys with the same first eight characters together, which
-    saves most of the disk writes for them.
-    """
-    return f"{time.time_ns() >> 26 & 0xFFFF_FFFF:08x}{secrets.token_hex(16)}"
 
 
 def _encode_json(value: Any, name: str) -> msgspec.Raw:

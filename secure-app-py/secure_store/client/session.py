@@ -13,7 +13,7 @@ import ssl
 from collections.abc import AsyncGenerator, Callable
 from typing import Literal
 
-from secure_store.client.errors import SecureError, Unavailable, Untrusted, WrongService
+from secure_store.client.errors import Refused, SecureError, Unavailable, Untrusted, WrongService
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
@@ -26,6 +26,7 @@ from secure_store.vendor.nodekit.client.messages import (
     Safety,
     encode_headers,
 )
+from secure_store.vendor.nodekit.client.numbering import RequestNumbering
 from secure_store.vendor.nodekit.client.review import Verdict
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
@@ -94,6 +95,7 @@ class Session:
         self._single_nodes: dict[str, NodeGroup] = {}
         self._limits = limits_for(timeout_s)
         self._read_from = read_from
+        self._numbering = RequestNumbering()
         self._reported_pair = ("", "")  # The node that last reported its peer, and that peer.
         # When the primary last reported that its replica is behind, or None if it has caught up.
         self._degraded_at_s: float | None = None
@@ -149,6 +151,17 @@ class Session:
         self._learn_peer(response)
         raise_for_status(response, is_read=False)
         return NodeResponse(response)
+
+    async def write_numbered(self, method: str, path: str, body: bytes) -> NodeResponse:
+        """Send a write whose response the nodes may forget once this call has ended."""
+        request, status = self._numbering.open(), None
+        try:
+            return await self.write(method, path, body, request.key)
+        except Refused as e:
+            status = e.status
+            raise
+        finally:
+            request.close(status)
 
     async def ask(
         self, url: str, method: str, target: str, body: bytes, timeout_s: float

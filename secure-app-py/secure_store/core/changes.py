@@ -156,6 +156,7 @@ class CacheResponse(msgspec.Struct, frozen=True, array_like=True, tag="remember"
     body: bytes
     version: int  # 0 means none.
     expires_ms: int
+    number: int = 0  # The request's number if `scope_hash` is that of a session, and otherwise 0.
 
 
 class AuditInfo(msgspec.Struct, frozen=True, array_like=True, tag="audited"):

@@ -24,10 +24,12 @@ from secure_store.core.changes import (
     RevokeToken,
     UseToken,
 )
+from secure_store.core.idempotency import MAX_CACHED_RESPONSES
 from secure_store.core.kv import KeyState
 from secure_store.core.policy import PolicySet
-from secure_store.core.token_capacity import make_room
+from secure_store.core.token_capacity import LimitExceededError, make_room
 from secure_store.core.tokens import FILE_PREFIX, Adoption, TokenSet, is_static
+from secure_store.vendor.nodekit.sessions import is_retry
 
 MAX_TXN_OPS = 1024  # Limit on the operations in a client's transaction.
 
@@ -146,10 +148,21 @@ class Idempotency(msgspec.Struct, frozen=True):
     See `core/idempotency.py` for the two forms of a scope hash.
     """
 
-    scope_hash: bytes  # Covers the principal and the idempotency key. The response is stored here.
+    scope_hash: bytes  # Covers the principal and the idempotency key.
     request_hash: bytes
     expires_ms: int
     other_scope_hash: bytes = b""  # The other form, which an earlier attempt may have used.
+    session_hash: bytes = b""  # Covers the principal and the session of a numbered request.
+    number: int = 0  # The number within that session, or 0 for any other key.
+    # Whether the response is stored under `session_hash` instead of `scope_hash`.
+    uses_session: bool = False
+
+    def to_change(self, body: bytes, version: int) -> CacheResponse:
+        """Return the change that caches the response."""
+        name, number = (
+            (self.session_hash, self.number) if self.uses_session else (self.scope_hash, 0)
+        )
+        return CacheResponse(name, self.request_hash, 200, body, version, self.expires_ms, number)
 
 
 class Condition(msgspec.Struct, frozen=True):
@@ -255,6 +268,10 @@ class CachedResponse(Protocol):
     def expires_ms(self) -> int:
         """When the entry expires, in UTC milliseconds."""
 
+    @property
+    def number(self) -> int:
+        """The request's number if the entry belongs to a session, and otherwise 0."""
+
 
 class HeadView(Protocol):
     """The state after all appended records, including undecided ones."""
@@ -264,6 +281,9 @@ class HeadView(Protocol):
 
     def head_cached_response(self, scope_hash: bytes) -> CachedResponse | None:
         """Return the cached response for an idempotency scope, or None."""
+
+    def has_room_for_response(self, scope_hash: bytes, now_ms: int) -> bool:
+        """Return whether the limit on cached responses allows storing one under this hash."""
 
     @property
     def head_tokens(self) -> TokenSet:
@@ -281,7 +301,8 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
         OperationFailedError: An operation cannot be applied.
         PreconditionFailedError: A condition does not hold.
         IdempotencyKeyReusedError: The idempotency key belongs to a different request.
-        LimitExceededError: There are too many tokens.
+        SupersededError: The write is a late duplicate of a numbered request.
+        LimitExceededError: There are too many tokens or cached responses.
         Exception: Any error of `write.authorize`.
     """
     idempotency = write.idempotency
@@ -314,28 +335,44 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     body = write.render(versions)
     version = versions[-1] if versions else 0
     if idempotency is not None and changes:
-        changes.append(
-            CacheResponse(
-                idempotency.scope_hash,
-                idempotency.request_hash,
-                200,
-                body,
-                version,
-                idempotency.expires_ms,
-            )
-        )
+        response = idempotency.to_change(body, version)
+        _check_room(write, response, view, now_ms)
+        changes.append(response)
     if write.audit_info is not None and changes:
         changes.append(write.audit_info)
     return WritePlan(tuple(changes), body, version)
 
 
 def find_cached_response(idempotency: Idempotency, view: HeadView) -> CachedResponse | None:
-    """Return the latest response that is cached under either scope hash. It may have expired."""
+    """Return the latest cached response to an earlier attempt. It may have expired.
+
+    A numbered request is looked up under its scope hashes too, because an earlier attempt may have
+    reached a primary that did not use sessions.
+
+    Raises:
+        SupersededError: The request's session has continued with a higher number.
+    """
+    if idempotency.number:
+        latest = view.head_cached_response(idempotency.session_hash)
+        if latest is not None and is_retry(idempotency.number, latest.number):
+            return latest
     cached = view.head_cached_response(idempotency.scope_hash)
     other = view.head_cached_response(idempotency.other_scope_hash)
     if cached is None or (other is not None and other.expires_ms > cached.expires_ms):
         return other
     return cached
+
+
+def _check_room(write: Write, response: CacheResponse, view: HeadView, now_ms: int) -> None:
+    """Reject a new value if the cache is full. Deletions and revocations must remain possible."""
+    if not view.has_room_for_response(response.scope_hash, now_ms) and any(
+        isinstance(op, SetOp) for op in write.ops
+    ):
+        raise LimitExceededError(
+            "Too many idempotency keys",
+            f"The store keeps at most {MAX_CACHED_RESPONSES:,} keys and sessions, each for 24 "
+            "hours. Retry when some have expired, or omit the Idempotency-Key header.",
+        )
 
 
 def _plan_op(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 
-from secure_store.core.idempotency import ScopeHasher, ScopeHashes
+from secure_store.core.idempotency import ScopeHasher
 from secure_store.core.pair import PairState
 from secure_store.core.tokens import Principal, plain_hash, token_hash
 from secure_store.storage.static_access import AccessFiles
@@ -81,11 +81,11 @@ class Authenticator:
         """Return the hash under which a token is stored."""
         return token_hash(self._view.token_key or b"", token)
 
-    def scope_hashes(self, principal: Principal, idempotency_key: str) -> ScopeHashes:
-        """Return the hashes that scope an idempotency key to a principal."""
+    def scope_hasher(self) -> ScopeHasher:
+        """Return the hasher that scopes idempotency keys and sessions to a principal."""
         if (key := self._view.token_key or b"") != self._scope_hasher.token_key:
             self._scope_hasher = ScopeHasher(key)
-        return self._scope_hasher.hash(principal.name, idempotency_key)
+        return self._scope_hasher
 
     def forwarding_mac(self, address: str) -> str | None:
         """Return the MAC that vouches for a caller's address, or None without the cluster's key."""

@@ -551,9 +551,14 @@ class Engine:
 
     # Dialing and snapshots
 
+    @property
+    def peer_url(self) -> str:
+        """The URL of the other node, or "" if this node has none."""
+        return self._replica_flag or self.state.desired.peer_url
+
     def _update_dial_target(self) -> None:
         """Dial the other node if the state machine needs a link, and stop dialing otherwise."""
-        target = self._replica_flag or self.state.desired.peer_url
+        target = self.peer_url
         self.links.dial(target if target and self.state.needs_link else None)
 
     async def _send_snapshot(self, request: SendSnapshot) -> None:

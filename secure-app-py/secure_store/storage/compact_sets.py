@@ -26,6 +26,10 @@ class RandomSet:
         self._buckets = [bytearray() for _ in range(_BUCKETS)]
         self._offset = offset
         self._stored = slice(offset + 2, offset + MEMBER_BYTES)
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
 
     def has(self, data: bytes) -> bool:
         """Return whether a member is present."""
@@ -35,6 +39,7 @@ class RandomSet:
     def add(self, data: bytes) -> None:
         """Add a member."""
         self._buckets[data[self._offset] << 6 | data[self._offset + 1] >> 2] += data[self._stored]
+        self._count += 1
 
     def discard_all(self, members: Iterable[bytes]) -> None:
         """Remove the members that are present."""
@@ -43,6 +48,7 @@ class RandomSet:
             bucket = buckets[data[offset] << 6 | data[offset + 1] >> 2]
             if (start := bucket.find(data[stored])) >= 0:
                 del bucket[start : start + MEMBER_BYTES - 2]
+                self._count -= 1
 
 
 class NameSet:

@@ -46,6 +46,11 @@ class RowIndex:
         self._added_responses: set[bytes] = set()
         self._removed_responses: list[bytes] = []
 
+    @property
+    def response_count(self) -> int:
+        """The number of cached responses."""
+        return len(self._responses)
+
     # Checks
 
     def has_row(self, ciphertext: bytes) -> bool:

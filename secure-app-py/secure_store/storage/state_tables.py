@@ -25,6 +25,7 @@ from secure_store.core.changes import (
     UseToken,
     decode_changes,
 )
+from secure_store.core.idempotency import strip_value
 from secure_store.core.kv import CorruptDataError, KeyState
 from secure_store.core.records import EMPTY_LOG, Position, Record
 from secure_store.core.tokens import TokenSet
@@ -42,6 +43,7 @@ from secure_store.storage.row_index import RowIndex
 
 OtherChange = TokenChange | PutPolicy | Genesis
 STATE_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")
+_MAX_SQL_PARAMETERS = 32  # Each count is a separate entry in the cache of prepared statements.
 
 _decode_state = msgspec.msgpack.Decoder(KeyState).decode
 _decode_ms = msgspec.msgpack.Decoder(int).decode
@@ -56,13 +58,22 @@ class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
     body: bytes
     version: int
     expires_ms: int
+    number: int = 0  # See `CacheResponse`.
 
     @classmethod
     def from_change(cls, change: CacheResponse) -> StoredResponse:
         """Build the stored form of a `CacheResponse` change."""
         return cls(
-            change.request_hash, change.status, change.body, change.version, change.expires_ms
+            change.request_hash,
+            change.status,
+            change.body,
+            change.version,
+            change.expires_ms,
+            change.number,
         )
+
+
+_decode_response = msgspec.msgpack.Decoder(StoredResponse).decode
 
 
 class SnapshotRow(msgspec.Struct, frozen=True, array_like=True):
@@ -193,7 +204,12 @@ class StateTables(Connection):
         if row is None:
             return None
         plaintext = self.keyring.decrypt(named_row_aad("remembered", name), row)
-        return msgspec.msgpack.decode(plaintext, type=StoredResponse)
+        return _decode_response(plaintext)
+
+    def has_expired_responses(self, now_ms: int) -> bool:
+        """Return whether any cached response has expired."""
+        sql = "SELECT 1 FROM remembered WHERE expires_ms < ? LIMIT 1"
+        return self.db.execute(sql, (now_ms,)).fetchone() is not None
 
     def load_tokens(self) -> TokenSet:
         """Load all tokens, oldest first, because that is the order in which they make room."""
@@ -232,7 +248,7 @@ class StateTables(Connection):
             now_ms: The agreed time, which determines the cached responses to drop.
         """
         keys: dict[str, _KeyUpdate] = {}
-        responses: dict[str, tuple[int, bytes]] = {}
+        responses: dict[bytes, CacheResponse] = {}
         for record in decided:
             for change in record.changes:
                 if isinstance(change, kv.KeyChange):
@@ -241,12 +257,13 @@ class StateTables(Connection):
                         update = keys[change.key] = _KeyUpdate(*self._key_row(change.key))
                     update.add(change)
                 elif isinstance(change, CacheResponse):
-                    encoded = encode(StoredResponse.from_change(change))
-                    responses[change.scope_hash.hex()] = change.expires_ms, encoded
+                    responses[change.scope_hash] = change
                 elif not isinstance(change, AuditInfo):  # See node/audit_outbox.py.
                     self._apply_change(change, tokens)
         self._write_key_updates(keys)
-        self._put_cached_responses(responses)
+        self.put_cached_responses(
+            {name.hex(): StoredResponse.from_change(change) for name, change in responses.items()}
+        )
         if decided:
             self.put_meta("applied", encode(decided[-1].position))
             self.put_meta("agreed", encode(now_ms))
@@ -361,21 +378,33 @@ class StateTables(Connection):
             self.track_delete(named_row_aad(table, name), old[0])
             self.db.execute(f"DELETE FROM {table} WHERE name = ?", (name,))  # noqa: S608 - constant
 
-    def _put_cached_responses(self, responses: dict[str, tuple[int, bytes]]) -> None:
-        """Insert or replace cached responses, given the expiry time and plaintext of each name."""
+    def put_cached_responses(self, responses: dict[str, StoredResponse]) -> None:
+        """Insert or replace cached responses by name.
+
+        The records and snapshots of a pair with a 0.4.0 node have values in their responses. Those
+        values are not stored.
+        """
+        index = self.row_index
+        self._track_replaced_responses(
+            [name for name in responses if index is None or not index.add_response(name)]
+        )
         rows: list[tuple[str, int, bytes]] = []
-        for name, (expires_ms, plaintext) in responses.items():
-            if self.row_index is None or not self.row_index.add_response(name):
-                old = self.db.execute(
-                    f"SELECT expires_ms, {HEADER_SQL} FROM remembered WHERE name = ?",  # noqa: S608 - constant
-                    (name,),
-                ).fetchone()
-                if old is not None:
-                    self.track_delete(response_row_id(name, old[0]), old[1])
+        for name, response in responses.items():
+            expires_ms = response.expires_ms
+            plaintext = encode(msgspec.structs.replace(response, body=strip_value(response.body)))
             ciphertext = self.keyring.encrypt(named_row_aad("remembered", name), plaintext)
             self.track_insert(response_row_id(name, expires_ms), ciphertext)
             rows.append((name, expires_ms, ciphertext))
         self.db.executemany("INSERT OR REPLACE INTO remembered VALUES (?, ?, ?)", rows)
+
+    def _track_replaced_responses(self, names: list[str]) -> None:
+        """Remove the stored responses with these names from the integrity summary."""
+        for start in range(0, len(names), _MAX_SQL_PARAMETERS):
+            page = names[start : start + _MAX_SQL_PARAMETERS]
+            marks = ",".join("?" * len(page))
+            sql = f"SELECT name, expires_ms, {HEADER_SQL} FROM remembered WHERE name IN ({marks})"  # noqa: S608 - constants
+            for name, expires_ms, header in self.db.execute(sql, page).fetchall():
+                self.track_delete(response_row_id(name, expires_ms), header)
 
     def _drop_expired_responses(self, now_ms: int) -> None:
         rows = self.db.execute(
@@ -405,6 +434,6 @@ class StateTables(Connection):
             case "tokens" | "policies":
                 self._put_named(row.table, row.name, row.payload)
             case "remembered":
-                self._put_cached_responses({row.name: (row.number, row.payload)})
+                self.put_cached_responses({row.name: _decode_response(row.payload)})
             case _:
                 raise CorruptDataError("a snapshot row refers to an unknown table")

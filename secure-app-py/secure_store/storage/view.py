@@ -27,6 +27,7 @@ from secure_store.core.changes import (
     TokenChange,
     decode_changes,
 )
+from secure_store.core.idempotency import MAX_CACHED_RESPONSES
 from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.kv import KeyState
 from secure_store.core.plan import CachedResponse
@@ -81,7 +82,7 @@ class StoreView:
         self._values: dict[tuple[str, int], tuple[bytes, int]] = {}
         self._values_order: deque[tuple[int, tuple[str, int]]] = deque()
         self._responses: dict[bytes, CacheResponse] = {}
-        self._responses_order: deque[tuple[int, bytes]] = deque()
+        self._responses_order: deque[tuple[int, CacheResponse]] = deque()
         self._cache: OrderedDict[str, tuple[KeyState | None, bytes | None]] = OrderedDict()
         self._cache_bytes = 0
         self.tokens = self._database.load_tokens()
@@ -122,6 +123,16 @@ class StoreView:
         """Return the cached response for an idempotency scope, decided or not."""
         return self._responses.get(scope_hash) or self._database.cached_response(scope_hash)
 
+    def has_room_for_response(self, scope_hash: bytes, now_ms: int) -> bool:
+        """Return whether the limit on cached responses allows storing one under this hash."""
+        index = self._database.row_index
+        stored_count = 0 if index is None else index.response_count
+        return (
+            stored_count + len(self._responses) < MAX_CACHED_RESPONSES
+            or self.head_cached_response(scope_hash) is not None
+            or self._database.has_expired_responses(now_ms)  # Only a write removes them.
+        )
+
     def append(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply an appended record to the head overlay."""
         for change in changes:
@@ -129,7 +140,7 @@ class StoreView:
                 self._head.put(change.key, kv.apply(self.head_state(change.key), change), seq)
             elif isinstance(change, CacheResponse):
                 self._responses[change.scope_hash] = change
-                self._responses_order.append((seq, change.scope_hash))
+                self._responses_order.append((seq, change))
             elif isinstance(change, TokenChange):
                 self.head_tokens.apply(change)
             elif isinstance(change, PutPolicy):
@@ -206,7 +217,10 @@ class StoreView:
             if value_id in self._values and self._values[value_id][1] == value_seq:
                 del self._values[value_id]
         while self._responses_order and self._responses_order[0][0] <= seq:
-            self._responses.pop(self._responses_order.popleft()[1], None)
+            _, response = self._responses_order.popleft()
+            # The session's next response may have replaced this one, and is not in the tables yet.
+            if self._responses.get(response.scope_hash) is response:
+                del self._responses[response.scope_hash]
 
     def state(self, key: str) -> KeyState | None:
         """Return a key's decided state. Raise `CorruptDataError` if its row is corrupt."""

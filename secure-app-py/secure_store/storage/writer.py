@@ -50,6 +50,7 @@ from secure_store.storage.connection import PAGE_BYTES
 from secure_store.storage.damage import is_damage_error
 from secure_store.storage.database import Database
 from secure_store.storage.operation_timer import OperationTimer
+from secure_store.storage.response_cleanup import ResponseCleanup
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
@@ -162,6 +163,7 @@ class Writer:
         self._job_at_s = 0.0
         # Owned by the thread while it has work, and by the event loop otherwise.
         self._backlog = Backlog(database, now_ms)
+        self._response_cleanup = ResponseCleanup(database)
         self._log_first, self._log_count, self._log_bytes = database.log_size()
         self._watermark = self._pending_watermark = database.load_watermark()
         self._snapshot_count = 0
@@ -266,11 +268,14 @@ class Writer:
         """Take one step toward returning unused space to the file system, if there is any.
 
         While space is low, the log is shortened too, because it contains copies of deleted values.
+        So do the cached responses of release 0.4.0, which are rewritten once.
         """
         self._is_space_low = is_space_low
         is_shrinkable = self._unused_bytes > (0 if is_space_low else MAX_UNUSED_BYTES)
         if (self._can_shrink and is_shrinkable) or (is_space_low and self._trim_limit()):
             self._submit_upkeep(self._release_space)
+        if not self._response_cleanup.is_finished:
+            self._submit_upkeep(self._clean_up_responses)
 
     def discard_staged_rows(self) -> None:
         """Delete the rows of a snapshot whose transfer has failed, if there are any."""
@@ -674,6 +679,10 @@ class Writer:
     def _probe_disk(self) -> None:
         """Write and sync, because the sync of an unchanged file need not reach the disk."""
         self.marker_file.record_state(self._database)
+
+    def _clean_up_responses(self) -> None:
+        self._try_transaction(self._response_cleanup.run_step)
+        self._unused_bytes = self._database.unused_bytes()
 
     def _release_space(self) -> None:
         # On a full disk, a later tick tries again. Waiting for space here would block deletions.

@@ -56,6 +56,7 @@ PEER_PATH = "/peer/stream"
 LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
 STEP_DOWN_VERSION = 3  # The protocol version that added `TakeoverOffer` and `Resign`.
 GROUPED_SCOPES_VERSION = 4  # The protocol version that added grouped scope hashes.
+SESSIONS_VERSION = 5  # The protocol version that added sessions and responses without values.
 _MIN_VERSIONS: dict[type, int] = {
     LeaseRequest: LEASE_VERSION,
     TakeoverOffer: STEP_DOWN_VERSION,
@@ -157,7 +158,7 @@ class ReplicationLinks:
                 key_of=lambda incarnation: incarnation.name,
                 admit=self._admit,
                 client_ssl=lambda: tls.client,
-                versions=(1, GROUPED_SCOPES_VERSION),
+                versions=(1, SESSIONS_VERSION),
                 on_up=self._on_link_up,
                 on_down=self._on_link_down,
                 on_batch=self._on_batch,
@@ -182,6 +183,7 @@ class ReplicationLinks:
         self.needs_sync_delay = False
         self.opened_count = 0  # Also the number of the newest link.
         self.version = 0  # The lowest protocol version of the open links, or 0 without a link.
+        self.last_version = 0  # The value of `version` after a link last opened, or 0 if none has.
 
     # Interface for the engine
 
@@ -271,7 +273,7 @@ class ReplicationLinks:
         peer_location = self._target if link.is_outgoing else peer and peer[0]
         self.opened_count += 1
         self._open[link] = _LinkInfo(self.opened_count, peer_location or "")
-        self.version = min(other.version for other in self._open)
+        self.version = self.last_version = min(other.version for other in self._open)
         self._usable[self.opened_count] = link
         self._on_up(self.opened_count, link.is_outgoing)
 

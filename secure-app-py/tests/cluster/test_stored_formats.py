@@ -20,6 +20,7 @@ from secure_store.storage.data_dir import is_copy
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.last_roles import LastRoles
+from secure_store.storage.response_cleanup import ResponseCleanup
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.system.files import write_durably
@@ -200,6 +201,19 @@ def test_response_under_a_grouped_scope_hash_is_found(tmp_path: Path) -> None:
         assert view.token_key is not None
         hashes = ScopeHasher(view.token_key).hash("demo:admin", "20261229-order-1")
         assert view.head_cached_response(hashes.grouped) is not None
+
+
+def test_session_and_response_without_value_are_found(tmp_path: Path) -> None:
+    unpack("tenth.tar.xz", tmp_path)
+    directory = tmp_path / "data" / "nodeA"
+    keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
+    with closing(Database(directory / "store.db", keyring)) as database:
+        hasher = ScopeHasher(database.token_key())
+        session_hash = hasher.hash_session("demo:admin", f"session:{1:024}")
+        assert database.cached_response(session_hash).number == 2
+        stripped = database.cached_response(hasher.hash("demo:admin", "order-1").plain)
+        assert stripped.body == b'{"status":"ok","key":"k"}'
+        assert ResponseCleanup(database).is_finished
 
 
 def test_state_with_the_replicas_log_id_is_readable() -> None:

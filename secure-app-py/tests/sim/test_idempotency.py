@@ -54,7 +54,7 @@ async def test_replica_of_earlier_release_finds_response(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = pair.nodes
-    monkeypatch.setattr(link, "GROUPED_SCOPES_VERSION", link.STEP_DOWN_VERSION)
+    monkeypatch.setattr(link, "SESSIONS_VERSION", link.STEP_DOWN_VERSION)
     await pair.start()
     assert (await pair.set(a, "k", 1, RETRY)).status == 200
     assert (await pair.promote(b)).status == 200

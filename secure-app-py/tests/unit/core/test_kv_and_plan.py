@@ -51,6 +51,9 @@ class InMemoryStore:
     def head_cached_response(self, scope: bytes):
         return self.responses.get(scope)
 
+    def has_room_for_response(self, scope: bytes, now_ms: int) -> bool:
+        return True
+
     def write(self, *ops, now_ms: int = 1000, idempotency: Idempotency | None = None):
         """Plan the operations as one write, apply its changes, and return the plan."""
         planned = plan(Write(ops, lambda v: repr(v).encode(), idempotency), self, now_ms)
