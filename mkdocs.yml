@@ -113,6 +113,7 @@ nav:
           - Coming from Vault: secure-app-py/docs/coming-from-vault.md
       - Deployment:
           - deploy/README.md
+          - Containers: deploy/containers.md
           - Monitoring: deploy/monitoring.md
           - Runbook: deploy/runbook.md
           - Three machines: deploy/machines.md

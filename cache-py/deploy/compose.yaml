@@ -6,27 +6,30 @@
 # The ports are published on loopback only, and clients need no token. Replace --insecure with
 # --tokens_file before you publish them on another address.
 #
-# The nodes share one network namespace, as in a pod, so 127.0.0.1:800x is the same node inside the
-# containers and on the host. Addresses in responses and redirects therefore work for clients too.
+# The nodes share one network namespace, because their volumes store the addresses 127.0.0.1:800x.
+# Other containers of this project use nodea:8000, nodeb:8001, nodec:8002.
 name: mesi-cache
 x-node: &node
-  build:
-    context: ..
-    dockerfile: deploy/Containerfile
   image: mesi-cache
+  pull_policy: never  # The first node builds the image for all.
   network_mode: service:network
   environment:
     CLUSTER_SECRET: "${CLUSTER_SECRET:?set CLUSTER_SECRET to a long random string}"
+    MESI_CACHE_BEHIND_NAT: "yes"
   restart: on-failure:5
 services:
   network:
     image: docker.io/library/python:3.13-slim
     init: true
     command: [sleep, infinity]
+    networks:
+      default:
+        aliases: [nodea, nodeb, nodec]
     ports: ["127.0.0.1:8000-8002:8000-8002"]
     restart: on-failure:5
   nodea:
     <<: *node
+    build: {context: .., dockerfile: deploy/Containerfile}
     command:
       - serve
       - --insecure

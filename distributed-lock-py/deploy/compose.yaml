@@ -6,27 +6,30 @@
 # The ports are published on loopback only and require no token. Replace --insecure with
 # --tokens_file before you publish them on another address.
 #
-# The nodes share one network namespace, as in a pod. 127.0.0.1:800x therefore refers to the same
-# node in the containers and on the host, so redirects and addresses in responses work for clients.
+# The nodes share one network namespace, because their volumes store the addresses 127.0.0.1:800x.
+# Other containers of this project use node1:8000, node2:8001, node3:8002.
 name: lock-manager
 x-node: &node
-  build:
-    context: ..
-    dockerfile: deploy/Containerfile
   image: lock-manager
+  pull_policy: never  # The first node builds the image for all.
   network_mode: service:network
   environment:
     CLUSTER_SECRET: "${CLUSTER_SECRET:?set it to a long random string}"
+    LOCK_MANAGER_BEHIND_NAT: "yes"
   restart: on-failure:5
 services:
   network:
     image: docker.io/library/python:3.13-slim
     init: true
     command: [sleep, infinity]
+    networks:
+      default:
+        aliases: [node1, node2, node3]
     ports: ["127.0.0.1:8000-8002:8000-8002"]
     restart: on-failure:5
   node1:
     <<: *node
+    build: {context: .., dockerfile: deploy/Containerfile}
     command:
       - serve
       - --insecure

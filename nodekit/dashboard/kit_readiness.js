@@ -3,6 +3,14 @@
 const POLL_INTERVAL_MS = 1000;
 const TIMEOUT_MS = 4000;
 
+let internalAddr = null; // The node's advertised address, if it runs with --behind_nat.
+
+/** Return whether the browser is outside the nodes' network, and so cannot use their addresses (see config/nat.py). */
+export function isExternal() {
+  const normalize = (address) => address.replace(/^localhost:/, "127.0.0.1:");
+  return internalAddr !== null && normalize(internalAddr) !== normalize(location.host);
+}
+
 /** The node's latest response to /readyz. It is polled while `isActive()` is true, and `changed()` reports changes. */
 export class Readiness {
   hasResult = false;
@@ -39,6 +47,7 @@ async function requestReadiness() {
   try {
     const response = await fetch("readyz", { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
     const body = await response.json();
+    internalAddr = response.headers.get("X-Internal-Addr") ?? internalAddr; // A node that is starting omits it.
     const reason = response.ok ? "" : (body.reason ?? body.error ?? `status ${response.status}`);
     return { isSilent: false, isReady: response.ok, reason, warnings: body.warnings ?? [] };
   } catch {

@@ -159,12 +159,13 @@ class MultiplexedConnection(asyncio.Protocol):
         request = self._in_flight.pop(number, None)
         if request is None:
             return
-        self._server.api.count_response(status)
+        api = self._server.api
+        api.count_response(status)
         self._answered.append(request)
         if request.on_undelivered is not None:
             self._to_confirm.append(number)
             self._unconfirmed[number] = request
-        self._add_response((number, status, tuple(headers), content_type, body))
+        self._add_response((number, status, tuple(headers) + api.nat_headers, content_type, body))
 
     def _add_response(self, response: ResponseEntry) -> None:
         """Queue a response. It waits only if another one can follow in this loop iteration."""

@@ -5,27 +5,30 @@
 # The ports are published on loopback only and need no token. Before you publish them on another
 # address, replace --insecure with --tokens_file.
 #
-# The nodes share one network namespace, as in a pod. 127.0.0.1:800x is therefore the same node in
-# the containers and on the host, so redirects and addresses in responses also work for clients.
+# The nodes share one network namespace, because their volumes store the addresses 127.0.0.1:800x.
+# Other containers of this project use nodea:8000, nodeb:8001, nodec:8002.
 name: message-queue
 x-node: &node
-  build:
-    context: ..
-    dockerfile: deploy/Containerfile
   image: message-queue
+  pull_policy: never  # The first node builds the image for all.
   network_mode: service:network
   environment:
     CLUSTER_SECRET: "${CLUSTER_SECRET:?set it to a long random string}"
+    MESSAGE_QUEUE_BEHIND_NAT: "yes"
   restart: on-failure:5
 services:
   network:
     image: docker.io/library/python:3.13-slim
     init: true
     command: [sleep, infinity]
+    networks:
+      default:
+        aliases: [nodea, nodeb, nodec]
     ports: ["127.0.0.1:8000-8002:8000-8002"]
     restart: on-failure:5
   nodea:
     <<: *node
+    build: {context: .., dockerfile: deploy/Containerfile}
     command:
       - serve
       - --insecure

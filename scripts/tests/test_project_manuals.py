@@ -20,8 +20,10 @@ def checkout(tmp_path_factory):
 
 
 def test_readme_walkthrough_and_lock_example(checkout):
-    start, demo, test, stop = shell_lines("README.md")
-    assert shell_lines("README.id.md") == [start, demo, test, stop]
+    start, demo, test, stop, compose = shell_lines("README.md")
+    assert shell_lines("README.id.md") == [start, demo, test, stop, compose]
+    # test_containers.py runs this command.
+    assert [compose] == shell_lines("deploy/containers.md", "Start all four clusters")
     # On a busy machine, the default lease could expire and turn a documented hit into a miss.
     checkout.shell(start, MESI_CACHE_LEASE_MS="6000")
     assert "INVALIDATE key=nama-kota S->I" in checkout.run_examples(

@@ -1,32 +1,36 @@
 # A pair of nodes on one machine. First install the command with `pip install ..`, and create the
 # secrets in this directory:
 #   mkdir -m 700 secrets && cd secrets
-#   secure-store cert --host 127.0.0.1
+#   secure-store cert --host 127.0.0.1 --host nodea --host nodeb
 #   secure-store key make nodeA.key
 #   secure-store key make nodeB.key
 #   secure-store token bootstrap tokens.json > admin.token
 # Then:  export OWNER=$(id -u); docker compose up --build
 # and:   secure-store get a/key --url https://127.0.0.1:8000,https://127.0.0.1:8001 --cert secrets/server.crt --token_file secrets/admin.token
-# The nodes share one network namespace, as in a pod. 127.0.0.1:800x therefore means the same node
-# in the containers and on the host, so the addresses in redirects also work for clients.
+# The nodes share one network namespace, because their volumes store the addresses 127.0.0.1:800x.
+# Other containers of this project use nodea:8000, nodeb:8001.
 name: secure-store
 x-node: &node
-  build:
-    context: ..
-    dockerfile: deploy/Containerfile
   image: secure-store
+  pull_policy: never  # The first node builds the image for all.
   network_mode: service:network
   user: "${OWNER:?set it to the user ID that owns the secrets directory: OWNER=$$(id -u)}"
+  environment:
+    SECURE_STORE_NODE_BEHIND_NAT: "yes"
   restart: on-failure:5
 services:
   network:
     image: docker.io/library/python:3.13-slim
     init: true
     command: [sleep, infinity]
+    networks:
+      default:
+        aliases: [nodea, nodeb]
     ports: ["127.0.0.1:8000-8001:8000-8001"]
     restart: on-failure:5
   nodea:
     <<: *node
+    build: {context: .., dockerfile: deploy/Containerfile}
     command:
       - serve
       - --id=nodeA

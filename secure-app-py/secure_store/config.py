@@ -20,7 +20,9 @@ from secure_store.vendor.nodekit.config.address_settings import (
     peers_setting,
 )
 from secure_store.vendor.nodekit.config.addresses import Address as Address
+from secure_store.vendor.nodekit.config.nat import NO_NAT, Nat
 from secure_store.vendor.nodekit.config.settings import (
+    BEHIND_NAT_HELP,
     CLASSROOM_HELP,
     LOG_LEVEL,
     LOG_LEVEL_HELP,
@@ -189,6 +191,7 @@ class Config:
         "How the audit log records key names: in plaintext (plain) or hashed (hmac).",
         default="plain",
     )
+    behind_nat: bool = setting(yes_or_no, BEHIND_NAT_HELP, default=False)
     max_body_bytes: int = setting(
         positive_int, "Maximum size of a request body, in bytes.", default=2 << 20
     )
@@ -262,6 +265,11 @@ class Config:
     def master_key_path(self) -> Path:
         """The path of the master key file."""
         return self.master_key_file or self.data_dir / "master.key"
+
+    @property
+    def nat(self) -> Nat:
+        """The rule that identifies clients outside the nodes' network."""
+        return Nat(self.url.removeprefix("https://")) if self.behind_nat else NO_NAT
 
     @property
     def demo_tokens(self) -> bool:

@@ -32,7 +32,16 @@ async def fetch_nodes(urls: Sequence[str], token: Token | None, tls: Tls | None)
         return {"id": status["id"], "url": url, "status": status}
 
     membership = await admin_client.request(urls, "GET", "/members", token=token, tls=tls)
-    return list(await asyncio.gather(*map(describe, membership["members"])))
+    members = membership["members"]
+    if not await admin_client.is_external(urls, tls):
+        return list(await asyncio.gather(*map(describe, members)))
+    listed = await asyncio.gather(*(describe({"id": None, "url": url}) for url in urls))
+    rows = {row["id"]: row for row in listed}
+    return [
+        rows.get(member["id"])
+        or {"id": member["id"] or member["url"], "url": member["url"], "error": "not reached"}
+        for member in members
+    ]
 
 
 def find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:

@@ -1,6 +1,6 @@
 // The table of per-node metrics: occupancy, hit ratio, latency and request rate.
 
-import { Bar, Spark, formatNumber, html } from "./kit.js";
+import { Bar, Spark, formatNumber, html, nodeLink } from "./kit.js";
 
 const HISTORY_S = 120; // Time span of the sparklines.
 const RATIO_WINDOW_S = 10; // Window of the hit ratio. A single second may contain too few reads.
@@ -68,7 +68,7 @@ export class NodeMetrics {
   }
 
   #renderRow({ id, url, connected }) {
-    const name = html`<th scope="row">${id === this.me ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`}</th>`;
+    const name = html`<th scope="row">${id === this.me ? html`<strong>${id}</strong>` : nodeLink(id, url)}</th>`;
     const history = this.#history.get(id);
     if (!history) {
       return html`<tr key=${id}>${name}<td colspan="5" class=${connected ? "soft" : "bad"}>${connected ? "…" : `Unreachable from ${this.me}`}</td></tr>`;

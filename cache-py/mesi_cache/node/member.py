@@ -247,6 +247,7 @@ class Member:
                     Route("GET", NEAR_PATH, node.near_sessions.accept, "", streams=True),
                 ),
                 metrics,
+                nat=config.nat(config.advertise_addr or config.addr),
                 origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
                 tokens=tokens,
                 max_body_bytes=config.max_body_bytes,

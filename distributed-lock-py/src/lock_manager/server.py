@@ -330,8 +330,9 @@ class _Server:
     ) -> Api:
         config, max_connections = self._config, self._clients.max_connections
         max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
+        nat = config.nat(config.public_http_addr)
         service_routes = (
-            *routes(node, max_waiting, proxy, forwarder),
+            *routes(node, max_waiting, proxy, forwarder, nat),
             proxy.route(
                 config.node_id, f"{config.scheme}://{config.public_http_addr}", node.status
             ),
@@ -357,6 +358,7 @@ class _Server:
             NAME,
             (*client_routes, *peer_routes),
             metrics,
+            nat=nat,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=self._tokens,
             max_body_bytes=config.max_body_bytes,

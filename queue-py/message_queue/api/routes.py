@@ -92,6 +92,7 @@ def build_api(
         (*public_routes, *peer_routes),
         metrics,
         origins=origins,
+        nat=config.nat(config.public_addr),
         tokens=tokens,
         max_body_bytes=config.max_body_bytes,
     )

@@ -2,7 +2,7 @@
 
 import {
   Frame, Live, Loader, MAX_ROWS, Spark, Stale, Table, confirmDialog, describePeerError, draw, focus, formatBytes,
-  formatDuration, formatNumber, formatTimestamp, html, parseUserValue, pluralize, redraw, runAction,
+  formatDuration, formatNumber, formatTimestamp, html, nodeLink, parseUserValue, pluralize, redraw, runAction,
 } from "./kit.js";
 import { assessHealth } from "./health.js";
 import { Ring, colorOf } from "./ring.js";
@@ -151,7 +151,7 @@ function RingAndNodes() {
         <${Table} label="nodes" rows=${ring.nodes} keyOf=${(node) => node.addr} columns=${[
           { title: "Node", cell: (node) => html`
             <span onMouseEnter=${() => { highlighted = node.addr; redraw(); }} onMouseLeave=${() => { highlighted = null; redraw(); }}>
-              <span class="swatch" style=${{ background: colorOf(node.position) }}></span><a href="${location.protocol}//${node.addr}/">${node.id ?? node.addr}</a>
+              <span class="swatch" style=${{ background: colorOf(node.position) }}></span>${nodeLink(node.id ?? node.addr, `${location.protocol}//${node.addr}`)}
             </span>` },
           { title: "Leads", cell: (node) => pluralize(node.owned, "partition") },
           { title: "State", cell: stateCell },

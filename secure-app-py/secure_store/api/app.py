@@ -68,6 +68,7 @@ class SecureApi(Api):
             ),
             max_body_bytes=config.max_body_bytes,
             headers=SECURITY_HEADERS,
+            nat=config.nat,
         )
         self._service = service
         self._routes = {(route.method, route.path): route for route in all_routes}

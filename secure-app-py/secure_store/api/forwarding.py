@@ -1,7 +1,9 @@
 """Forwarding of requests from the replica to the primary.
 
 A replica normally rejects a request that needs the primary with 421. It forwards the request if the
-client sends `X-Forward: true`, or if the route serves a program that cannot follow a 421.
+client sends `X-Forward: true`, or if the route serves a program that cannot follow a 421. With
+`--behind_nat`, forwarding is the default. That includes internal clients, because the primary
+changes and `curl -L` follows no 421.
 
 The primary authenticates the caller's own token, so forwarding grants no additional access. The
 caller's address travels in a `Forwarded` header (RFC 7239), with a MAC that only the nodes can
@@ -67,9 +69,10 @@ def should_forward(route: Route, context: RequestContext, error: ApiError) -> bo
     A forwarded request is never forwarded again, because both nodes may be replicas for a moment.
     """
     headers = context.headers
+    default = "true" if context.service.routing.nat.internal_addr else "false"
     return (
         error.status == 421
-        and (is_always_forwarded(route) or headers.get(FORWARD_HEADER, "").lower() == "true")
+        and (is_always_forwarded(route) or headers.get(FORWARD_HEADER, default).lower() == "true")
         and not _FORWARDED.fullmatch(headers.get("Forwarded", ""))
     )
 

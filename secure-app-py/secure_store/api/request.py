@@ -92,10 +92,14 @@ class RequestContext:
         self.value_read = None if stored is None else (key, *stored)
         return stored
 
+    def is_external(self) -> bool:
+        """Return whether the client cannot use the nodes' advertised addresses."""
+        return self.service.routing.nat.is_external(self.headers.get("Host", ""))
+
     def peer_headers(self) -> Headers:
         """Return the header that names the other node. Only clients with a valid token get it."""
         is_eligible = self.dialect is None and self.principal is not ANONYMOUS
-        return self.service.routing.peer_headers() if is_eligible else ()
+        return self.service.routing.peer_headers() if is_eligible and not self.is_external() else ()
 
     def read_headers(self) -> Headers:
         """Return the headers for a read response, which indicate degraded replication."""

@@ -30,6 +30,7 @@ from secure_store.core.policy import Verb
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, RoleSets
 from secure_store.metrics import Metrics
+from secure_store.vendor.nodekit.config.nat import Nat
 from secure_store.vendor.nodekit.http.errors import Headers
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
@@ -270,6 +271,10 @@ class Routing(Protocol):
     @property
     def peer_id(self) -> str:
         """The peer's name, or "" if it is not known."""
+
+    @property
+    def nat(self) -> Nat:
+        """The rule that identifies clients outside the nodes' network."""
 
     @property
     def has_pinned_peer(self) -> bool:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from secure_store.cli import remote
+from secure_store.cli import dev_credentials, remote
 from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
 from secure_store.config import DEFAULT_CERT, ConfigError
@@ -45,6 +45,7 @@ main = commands.create_program(
         count_range=(1, 2),
         scheme="https",
         variables=_client_environment,
+        container_node=dev_credentials.prepare_container_node,
     ),
     "A replicated key-value store for secrets.",
 )

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from secure_store.client import Refused, SecureClient, SecureError
+from secure_store.vendor.nodekit.client import admin_client
 from secure_store.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
 WITNESS = "witness"
@@ -27,14 +28,15 @@ async def fetch_members(client: SecureClient, urls: Sequence[str]) -> list[dict[
             status = await client.ask(url, "GET", "/status", timeout=TIMEOUT_S)
             rows[status["id"]] = row = {"id": status["id"], "url": url, "report": status}
             peer = status["peer"]
-            if peer["id"] and rows.setdefault(peer["id"], peer) is peer and len(pending) == 1:
+            is_new = peer["id"] and rows.setdefault(peer["id"], peer) is peer and len(pending) == 1
+            if is_new and not await admin_client.is_external([url], client.context(url)):
                 pending.append(peer["url"])
             if witness := status.get("witness"):
                 # The witness has no `/status`. The nodes report whether they can rely on it.
                 rows.setdefault(WITNESS, {"id": WITNESS, "url": witness["url"], "status": {}})
             await client.ask(url, "GET", "/readyz", timeout=TIMEOUT_S)
             row["status"] = status
-        except SecureError as e:
+        except (SecureError, admin_client.UnavailableError) as e:
             if isinstance(e, Refused) and e.status in (401, 403):
                 raise
             errors.append(e)

@@ -1,6 +1,6 @@
 // The replication section: the role of each node and the lag of the replica.
 
-import { Spark, formatDuration, formatNumber, html } from "./kit.js";
+import { Spark, formatDuration, formatNumber, html, nodeLink } from "./kit.js";
 
 const HISTORY_S = 120; // Length of the sparkline.
 const RATE_WINDOW_S = 10; // The write rate is averaged over this window.
@@ -55,7 +55,7 @@ const MODES = {
 function node({ id, url, role, last_seq: seq, audit, disk_problem: diskProblem }, localId) {
   return html`
     <div class="node">
-      <div>${id === localId ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`} <span class="tag ${role === "primary" ? "strong" : ""}">${role ?? "unreachable"}</span></div>
+      <div>${id === localId ? html`<strong>${id}</strong>` : nodeLink(id, url)} <span class="tag ${role === "primary" ? "strong" : ""}">${role ?? "unreachable"}</span></div>
       <div class="soft">${seq === undefined ? "no status" : `record ${formatNumber(seq)}`}</div>
       ${audit?.failure && html`<div class="bad">audit log: ${audit.failure}</div>`}
       ${diskProblem && html`<div class="bad">${diskProblem}</div>`}

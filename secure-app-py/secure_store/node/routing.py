@@ -20,6 +20,7 @@ class Routing:
 
     Attributes:
         has_pinned_peer: Whether the node was started with `--peer_cert` or `--tls_ca`.
+        nat: The rule that identifies clients outside the nodes' network.
     """
 
     def __init__(self, config: Config, state: PairState, tls: Tls) -> None:
@@ -28,6 +29,7 @@ class Routing:
         self._tls = tls
         self._peer_header = public_url.PeerHeader(config, tls)
         self.has_pinned_peer = bool(config.peer_certs or config.tls_ca)
+        self.nat = config.nat
 
     @property
     def peer_id(self) -> str:

@@ -22,6 +22,7 @@ T = TypeVar("T")
 # These tokens are published in the README. They work only on a loopback address and only without
 # --tokens_file.
 DEMO_TOKENS = {"token-user-ABC": "user", "token-admin-123": "admin"}
+MIN_TOKEN_LENGTH = 22
 
 
 class StaticToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -107,8 +108,10 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
                 FILE_PREFIX + entry.name,
             )
         if entry.token:
-            if len(entry.token) < 22:
-                raise ConfigError(f"{label}: a token needs at least 22 characters (128 bits)")
+            if len(entry.token) < MIN_TOKEN_LENGTH:
+                raise ConfigError(
+                    f"{label}: a token needs at least {MIN_TOKEN_LENGTH} characters (128 bits)"
+                )
             _check_private(path)
             digest = plain_hash(entry.token)
         if len(digest) != 32 or digest in tokens:

@@ -84,7 +84,10 @@ async def leader(request: RequestContext) -> Response:
         access.authenticate(request)
         if request.principal.uses_left >= 0:  # -1 means that the token has no use limit.
             await access.consume_token_use(request)
-        url = service.health.status()["url"] if is_self else service.routing.primary_url()
+        if not request.is_external():
+            url = service.health.status()["url"] if is_self else service.routing.primary_url()
+        elif host := request.headers.get("Host"):
+            url = f"https://{host}"  # This node is the primary, or forwards to it.
     data = {
         "ha_enabled": True,
         "is_self": is_self,

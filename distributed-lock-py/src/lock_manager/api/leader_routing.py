@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Any
 
 from lock_manager.api.errors import NotLeaderError, redirect_to_leader
+from lock_manager.vendor.nodekit.config.nat import Nat
 from lock_manager.vendor.nodekit.http.application import run_handler
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
@@ -50,7 +51,8 @@ class WaiterLimit:
 class LeaderRouter:
     """A handler for `NotLeaderError`, which redirects the request or forwards it to the leader."""
 
-    def __init__(self, forwarder: Forwarder | None, waiter_limit: WaiterLimit) -> None:
+    def __init__(self, forwarder: Forwarder | None, waiter_limit: WaiterLimit, nat: Nat) -> None:
+        self._nat = nat
         self._forwarder = forwarder
         self._waiter_limit = waiter_limit
 
@@ -60,7 +62,7 @@ class LeaderRouter:
         Any other error is raised again. An async handler must use `wrap` instead of this method.
         """
         if isinstance(error, NotLeaderError):
-            if wants_forwarding(request):
+            if wants_forwarding(request, self._nat):
                 run_handler(partial(self._route, error=error), request)
             else:
                 request.reject(redirect_to_leader(request.target, error))
@@ -82,8 +84,12 @@ class LeaderRouter:
         return handle
 
     async def _route(self, request: Request, error: NotLeaderError) -> None:
-        """Forward the request if its client has requested that, or else redirect it."""
-        if self._forwarder is None or error.leader is None or not wants_forwarding(request):
+        """Forward the request if its client needs that, or else redirect it."""
+        if (
+            self._forwarder is None
+            or error.leader is None
+            or not wants_forwarding(request, self._nat)
+        ):
             raise redirect_to_leader(request.target, error)
         connections = _CONNECTIONS_PER_FORWARD if request.target.startswith(_WAITING_PATHS) else 0
         self._waiter_limit.waiting += connections

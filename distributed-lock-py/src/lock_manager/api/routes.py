@@ -48,6 +48,7 @@ from lock_manager.api.schemas import (
 )
 from lock_manager.api.service import LockService
 from lock_manager.core.locks.views import HoldersView, LockView
+from lock_manager.vendor.nodekit.config.nat import NO_NAT, Nat
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
@@ -79,13 +80,14 @@ def routes(
     max_waiting: int,
     peer_proxy: PeerProxy | None = None,
     forwarder: Forwarder | None = None,
+    nat: Nat = NO_NAT,
 ) -> tuple[Route, ...]:
     """Return the lock manager's routes. The server adds the routes common to all services.
 
     At most `max_waiting` connections may be used by waiting acquires and watches.
     """
     waiter_limit = WaiterLimit(max_waiting)
-    router = LeaderRouter(forwarder, waiter_limit)
+    router = LeaderRouter(forwarder, waiter_limit, nat)
     handlers = Handlers(service, router, waiter_limit, peer_proxy)
     return (
         Route(

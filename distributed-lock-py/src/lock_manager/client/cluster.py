@@ -158,6 +158,8 @@ class Cluster(NodeGroup):
             log.debug("cannot fetch the list of members: %s", error)
             self.nodes.refresh_at_s = -math.inf  # Try again after the next response.
             return
+        if response.is_external():
+            return
         status, scheme = response.fields(), response.url.partition("://")[0]
         addresses = [peer["http_addr"] for peer in status.get("peers", ())]
         self.nodes.update(

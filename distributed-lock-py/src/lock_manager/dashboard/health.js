@@ -1,9 +1,9 @@
 // Assesses what the lock manager's clients get right now, for the banner at the top of the dashboard.
 
-import { html, pluralize } from "./kit.js";
+import { html, nodeLink, pluralize } from "./kit.js";
 
 const listIds = (members) => members.map((member) => member.id ?? `node ${member.position}`).join(", ");
-const Links = ({ nodes }) => nodes.map((node, i) => html`${i > 0 && ", "}<a href="${node.url}/">${node.id}</a>`);
+const Links = ({ nodes }) => nodes.map((node, i) => html`${i > 0 && ", "}${nodeLink(node.id, node.url)}`);
 
 /** Return the node that is the leader in the highest term, if any. A deposed leader may not have stepped down yet. */
 export function findLeader(nodes) {

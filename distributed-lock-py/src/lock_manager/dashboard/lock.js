@@ -4,7 +4,7 @@ import { waitGraph } from "./graph.js";
 import { assessHealth, findLeader } from "./health.js";
 import {
   Bar, Frame, Live, Loader, Spark, Stale, Table, confirmDialog, describePeerError, draw, formatDuration, formatNumber,
-  formatTime, formatTimestamp, html, redraw, runAction,
+  formatTime, formatTimestamp, html, nodeLink, redraw, runAction,
 } from "./kit.js";
 import { RaftDiagram } from "./raft.js";
 
@@ -139,7 +139,7 @@ function Nodes() {
         </span>
       </div>
       <${Table} label="nodes" rows=${nodes} keyOf=${(node) => node.id} columns=${[
-        { title: "Node", cell: (node) => html`<a href="${node.url}/">${node.id}</a>` },
+        { title: "Node", cell: (node) => nodeLink(node.id, node.url) },
         { title: "Role", cell: role },
         { title: "Term", cell: (node) => node.status?.term, number: true },
         { title: "Applied", cell: applied },
