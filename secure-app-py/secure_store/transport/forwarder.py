@@ -16,6 +16,7 @@ from yarl import URL
 
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.peers.forwarding import DNS_TTL_S
 
 CONNECT_TIMEOUT_S = 1.5
 SLICE_BYTES = 256 << 10  # A large body is encrypted in slices, so that other requests get a turn.
@@ -45,7 +46,7 @@ class Forwarder:
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 # The server's own connection limit bounds the number of forwarded requests.
-                connector=aiohttp.TCPConnector(limit=0),
+                connector=aiohttp.TCPConnector(limit=0, ttl_dns_cache=DNS_TTL_S),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
                 skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
