@@ -126,16 +126,20 @@ async def test_clusters_survive_killed_containers_and_down(shell):
 
     for command, name in SHORT_NAMES.items():
         await eventually(shell, f"{command} status --safe_to_stop {name}1")
+        assert f"{name}2" in shell.run(f"{command} members list")
     shell.run("lock-manager transfer lock1")
     kill, restart = shell_lines("deploy/containers.md", "Try a failover")
     shell.run(kill, "lock-manager run after-failover true", "secure-store set after failover")
     tour_clusters(shell, first_node=2)
     shell.run(restart)
+    for command in SERVICES:
+        await eventually(shell, f"{command} status")
+    tour_clusters(shell, first_node=1)
 
     shell.run(*shell_lines("deploy/containers.md", "Stop the clusters"), *start)
     for read in READS.values():
         assert "kept" in shell.run(read)
-    tour_clusters(shell, first_node=1)
+    shell.run(*WRITES.values())
 
 
 def start_monitoring(shell, service):

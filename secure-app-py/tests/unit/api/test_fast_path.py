@@ -22,6 +22,7 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.core.limiter import MAX_INVALID, AuthFailureLimiter
 from secure_store.core.tokens import Principal
 from secure_store.metrics import Metrics
+from secure_store.vendor.nodekit.config.nat import NO_NAT
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.server import HttpServer
 
@@ -77,6 +78,7 @@ class StubService:
     """
 
     node_id = "nodeA"
+    nat = NO_NAT
 
     def __init__(self) -> None:
         self.audit = StubAudit()
