@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from mesi_cache.vendor.nodekit.cli.members.adapter import (
+    COMMON_COLUMNS,
     Adapter,
     Member,
     Membership,
@@ -45,7 +46,7 @@ def _encode_secret(secret: ClusterSecret) -> bytes:
 class CacheMembers(Adapter):
     """The member list of the cache."""
 
-    columns = ("backup",)
+    columns = (*COMMON_COLUMNS, "backup")
     remove_options = (
         click.Option(
             ["--cluster_secret_file", "secret"],

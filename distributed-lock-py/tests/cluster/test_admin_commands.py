@@ -140,6 +140,8 @@ async def test_nodes_that_lost_their_disks_are_listed_as_rejected(tmp_path: Path
 async def test_removal_that_would_lose_the_majority_is_refused(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         assert (await lock_manager(cluster.urls, "transfer", "node2")).code == 0
+        table = (await lock_manager(cluster.urls, "members", "list")).stdout
+        assert table.splitlines()[2].split()[:3] == ["node2", "2", "leader"]  # As in 0.4.0.
         cluster.kill(0)
         assert (await lock_manager(cluster.urls, "members", "remove", "node3")).code == 1
         reply = await cluster.request(1, "/admin/members", {"action": "remove", "id": "node3"})

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from message_queue.cli.program import main
 from message_queue.vendor.nodekit.cli.members import group
 from message_queue.vendor.nodekit.cli.members.adapter import (
+    COMMON_COLUMNS,
     Adapter,
     Member,
     Membership,
@@ -19,7 +20,7 @@ from message_queue.vendor.nodekit.client.admin_client import RejectedError
 class QueueMembers(Adapter):
     """The nodes of the ring."""
 
-    columns = ("position", "owned")
+    columns = (*COMMON_COLUMNS, "position", "owned")
 
     async def read_membership(self) -> Membership:
         """Return the ring's nodes, and how many partitions have moved."""
@@ -35,7 +36,7 @@ class QueueMembers(Adapter):
                 node["addr"],
                 MemberState(node["state"]),
                 node["position"] in running,
-                {name: node[name] for name in self.columns},
+                {"position": node["position"], "owned": node["owned"]},
             )
             for node in ring["nodes"]
         ]

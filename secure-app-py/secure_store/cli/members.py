@@ -11,11 +11,14 @@ from secure_store.cli import quorums, remote
 from secure_store.cli.program import client_options, run_or_exit
 from secure_store.vendor.nodekit.cli import commands
 from secure_store.vendor.nodekit.cli.members.adapter import (
+    COMMON_COLUMNS,
     Member,
     MemberState,
     print_members,
     strip_scheme,
 )
+
+_STATUS_COLUMNS = ("role", "epoch", "in_step")
 
 
 @click.group(short_help="List the nodes and the witness.")
@@ -34,13 +37,15 @@ def list_members(as_json: bool, connection: remote.ConnectionOptions) -> None:
     statuses = [row["report"] for row in rows if "report" in row]
     rows.sort(key=lambda row: (row["id"] == quorums.WITNESS, row["id"]))
     print_members(
-        [_describe(row, statuses) for row in rows], ("role", "epoch", "in_step"), as_json=as_json
+        [_describe(row, statuses) for row in rows],
+        (*COMMON_COLUMNS, *_STATUS_COLUMNS),
+        as_json=as_json,
     )
 
 
 def _describe(row: Mapping[str, Any], statuses: Sequence[Mapping[str, Any]]) -> Member:
     status = row.get("report", {})
-    details = {name: status.get(name) for name in ("role", "epoch", "in_step")}
+    details = {name: status.get(name) for name in _STATUS_COLUMNS}
     if row["id"] == quorums.WITNESS:
         details["role"] = "witness"
         is_connected = any(each.get("witness", {}).get("reachable") for each in statuses)

@@ -26,7 +26,8 @@ _TRANSIENT_REASONS = ("in_progress", "not_ready", "transferring")
 class LockMembers(Adapter):
     """The members in the Raft configuration, preferably in that of the leader."""
 
-    columns = ("position", "role", "raft_addr", "applied_index")
+    # Scripts may read this released table by position. `role` implies `state` and `connected`.
+    columns = ("id", "position", "role", "raft_addr", "http_addr", "applied_index")
     add_options = (
         click.Option(
             ["--raft_addr"],
