@@ -123,6 +123,8 @@ class _Server:
         self._server_ssl = tls.server if tls else None
         self._client_ssl = tls.client if tls else None
         self._tokens = tokens
+        # Without a cluster secret, a client could pose as a peer and thereby bypass the tokens.
+        self._trusts_peers = config.cluster_secret is not None or tokens is None
         self._directory = NodeDirectory(config)
         self._lifecycle = self._directory.lifecycle
         self._stop_event = process.create_stop_event()
@@ -226,7 +228,7 @@ class _Server:
         """Serve handlers by path on the Raft port. Return the routes to add to the client port.
 
         A node with two ports accepts peers on both, because nodes with `--addr` know only its
-        client address. Without a cluster secret, that would let clients bypass the tokens.
+        client address.
         """
         config = self._config
         routes = [
@@ -236,7 +238,7 @@ class _Server:
         if config.has_one_port:
             return routes
         self._peers.serve(Api(NAME, routes, Metrics(), fallback_error=_wrong_port_error))
-        return routes if config.cluster_secret or self._tokens is None else ()
+        return routes if self._trusts_peers else ()
 
     async def _stop_listening(self) -> None:
         if not self._clients.is_stopping:
@@ -260,7 +262,7 @@ class _Server:
             lifecycle=self._lifecycle,
         )
         proxy, forwarder = PeerProxy(node.peer_urls, self._client_ssl), Forwarder(self._client_ssl)
-        joins = JoinListener(config, node.admission.admit)
+        joins = JoinListener(config, partial(node.admission.admit, may_add=self._trusts_peers))
         peer_routes = self._serve_peers({LINK_PATH: links.accept, JOIN_PATH: joins.accept})
         self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder, peer_routes))
         node.start(links)

@@ -52,9 +52,13 @@ def _peers_flag(kind: str) -> str:
 
 
 def unlisted_member_warnings(config: Config, configuration: Configuration) -> list[str]:
-    """Return a warning if `--peers` omits members, without which an empty node would bootstrap."""
+    """Return a warning if the nodes in `--peers` do not outnumber the other members.
+
+    The listed nodes bootstrap again if they are all empty and reach no other member. While they are
+    a majority, that takes more lost disks than any cluster tolerates.
+    """
     names = [each.name for each in configuration.members if each.node_id > len(config.peers)]
-    if not names or config.join_addrs:
+    if config.join_addrs or len(names) < len(config.peers):
         return []
     flags = "it" if config.has_one_port else "it and --peer_http_addrs"
     return [

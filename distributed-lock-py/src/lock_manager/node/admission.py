@@ -24,6 +24,10 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 log = logging.getLogger(__name__)
 
 JOIN_RETRY_S = 0.5
+_NOT_AUTHORIZED = (
+    "the cluster has tokens but no cluster secret, so an admin must run `lock-manager members add "
+    "{0.node_id} --raft_addr={0.raft_addr} --http_addr={0.http_addr}`"
+)
 
 
 async def request_position(
@@ -56,14 +60,14 @@ class Admission:
         # A repeated request must not find the uncommitted entry of the previous one.
         self._lock = asyncio.Lock()
 
-    async def admit(self, request: JoinRequest) -> JoinResponse:
-        """Add the sender to the cluster unless it is a member, and return its position."""
+    async def admit(self, request: JoinRequest, *, may_add: bool) -> JoinResponse:
+        """Return the sender's position, after adding it if it is new and `may_add` is true."""
         try:
             node_name(request.node_id)
             parse_advertised_address(request.raft_addr)
             parse_advertised_address(request.http_addr)
             async with self._lock:
-                return await self._admit(request)
+                return await self._admit(request, may_add=may_add)
         except NotLeaderError:
             return JoinResponse(reason="the cluster has no leader")
         except ApiError as error:
@@ -71,12 +75,14 @@ class Admission:
         except ValueError as error:
             return JoinResponse(reason=str(error))
 
-    async def _admit(self, request: JoinRequest) -> JoinResponse:
+    async def _admit(self, request: JoinRequest, *, may_add: bool) -> JoinResponse:
         core, directory = self._core, self._directory
         if not core.is_leader and (leader := core.configuration.get(core.leader_id or 0)):
             leader_addr = directory.raft_addr(leader)
             return JoinResponse(reason="the leader has changed", leader_addr=leader_addr)
         member = directory.find(core.configuration, request.node_id)
+        if member is None and not may_add:
+            return JoinResponse(reason=_NOT_AUTHORIZED.format(request))
         if member is not None and (addr := directory.raft_addr(member)) != request.raft_addr:
             return JoinResponse(
                 reason=f"the member at {addr} also has the ID {request.node_id}. Remove that "
