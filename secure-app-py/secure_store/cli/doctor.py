@@ -76,6 +76,8 @@ _ACCESS_WARNINGS = (
 # Node flags that are accepted and ignored, so that a node's command line can be pasted unchanged.
 _IGNORED_NODE_FLAGS = (
     "--addr",
+    "--peers",
+    "--join",
     "--replica",
     "--primary",
     "--replication",
@@ -97,6 +99,7 @@ class DoctorContext:
     audit_files: list[Path]
     cert: str
     key: str
+    tls_ca: str | None
     peer_certs: tuple[str, ...]
     witness: str | None
     witness_certs: tuple[str, ...]
@@ -183,6 +186,8 @@ def _check_certificates(context: DoctorContext) -> list[str]:
         problems += certificate_problems(expand_path(path))
     if not problems:
         problems += _check_certificate_hosts(context, certificate_hosts(cert))
+    if context.tls_ca is not None:  # The authority replaces the pins.
+        return problems
     if not context.peer_certs:
         problems.append("no --peer_cert: both nodes share one private key")
     if context.witness is not None and not context.witness_certs:
@@ -391,7 +396,7 @@ CHECKS: dict[str, Callable[[DoctorContext], list[str]]] = {
 def _ignore_node_flags(callback: Callback) -> Callback:
     for flag in _IGNORED_NODE_FLAGS:
         callback = click.option(flag, hidden=True, expose_value=False)(callback)
-    for flag in ("--classroom", "--require_prepared_dir"):  # Their values are optional.
+    for flag in ("--behind_nat", "--classroom", "--require_prepared_dir"):  # A value is optional.
         callback = click.option(
             flag, is_flag=False, flag_value="true", hidden=True, expose_value=False
         )(callback)
@@ -433,6 +438,7 @@ def _ignore_node_flags(callback: Callback) -> Callback:
     show_default=True,
     help="The node's private key.",
 )
+@click.option("--tls_ca", metavar="FILE", help="The authority that the node trusts.")
 @click.option(
     "--peer_cert", "peer_certs", multiple=True, help="A pinned peer certificate. Can be repeated."
 )

@@ -6,6 +6,7 @@ in `main.py` too, and follow the conventions of a node's flags.
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
@@ -17,8 +18,11 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from secure_store.cli import script
+from secure_store.cli.doctor import doctor_command
 from secure_store.cli.main import main
+from secure_store.config import Config
 from secure_store.transport.tls import make_certificate
+from secure_store.vendor.nodekit.config.settings import settings_table
 from secure_store.vendor.nodekit.system import process
 from testkit.cluster import Reservation
 
@@ -177,3 +181,8 @@ def test_help_imports_no_admin_command() -> None:
     heavy_modules = {"secure_store.cli.doctor", "secure_store.cli.tokens", "secure_store.server"}
     assert "secure_store.cli.main" in output.split()
     assert heavy_modules.isdisjoint(output.split())
+
+
+def test_doctor_accepts_every_flag_of_a_node() -> None:
+    flags = set(re.findall(r"--\w+", settings_table(Config)))
+    assert flags <= {flag for option in doctor_command.params for flag in option.opts}
