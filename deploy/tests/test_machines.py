@@ -126,6 +126,22 @@ def test_missing_volume_fails_the_start_even_after_another_install(site, index):
     machine.run(f"mv -T {data}.away {data}; sh ~ops/{node}/install.sh")
 
 
+def test_disk_is_replaced(site):
+    data = f"/var/lib/{site.command}/{site.ids[0]}"
+    site.machines[0].run(f"systemctl stop {site.units[0]}; rm -r {data}; mkdir {data}")
+    site.machines[0].run(f"mkdir -m 700 {data}/lost+found")
+    site.follow(shell_commands("deploy/machines.md", "Replace a disk"))
+
+
+def test_store_can_replace_its_master_key_but_no_other_file(site):
+    if not site.is_store:
+        pytest.skip("only the store has a master key")
+    site.operate("secure-store key rotate --master --url https://host1:8000")
+    machine, directory = site.machines[0], "/etc/secure-store/a"
+    machine.run(f"rm {directory}/master.key.old; systemctl restart {site.units[0]}")
+    machine.run(f"/sbin/runuser -u secure-store -- rm -f {directory}/tokens.json", exit_code=1)
+
+
 def test_installer_rejects_another_cluster(site):
     site.operate(f"{site.command} init host1 host2 host3 --out other; scp -rp other host1:")
     checksums = f"find /etc/{site.command} -type f | sort | xargs sha256sum"
