@@ -105,6 +105,8 @@ log = logging.getLogger(__name__)
 # The limit on batches that are proposed but not applied. Allowing several lets the leader prepare
 # the next batch while the previous one is being written.
 MAX_BATCHES_IN_FLIGHT = 4
+# How long an acquire that will queue behind other waiters may wait to share a commit.
+QUEUED_ACQUIRE_DELAY_S = 0.002
 # A follower that commits do not need receives entries at most once in this time.
 SPARE_INTERVAL_MS = 25
 # While any deadline is pending, an idle leader appends the cluster time to the log at this interval
@@ -176,6 +178,7 @@ class LockNode:
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
         self._snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
         self._flush_scheduled = False
+        self._delayed_wake: asyncio.TimerHandle | None = None  # See QUEUED_ACQUIRE_DELAY_S.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
         self._stopping = False
@@ -403,6 +406,9 @@ class LockNode:
 
     def _on_wake(self) -> None:
         self._flush_scheduled = False
+        if self._delayed_wake is not None:
+            self._delayed_wake.cancel()
+            self._delayed_wake = None
         self._flush(is_scheduled=True)
 
     def _flush(self, *, is_scheduled: bool = False) -> None:
@@ -752,7 +758,10 @@ class LockNode:
                 command.reason,
             )
         request = self._proposals.submit(command, listener)
-        self._wake()
+        if not self._machine.would_queue_behind_waiters(command):
+            self._wake()
+        elif self._delayed_wake is None:
+            self._delayed_wake = self._loop.call_later(QUEUED_ACQUIRE_DELAY_S, self._wake)
         return request
 
     def _pass_upgrade_gate(self, command: Command) -> Command:

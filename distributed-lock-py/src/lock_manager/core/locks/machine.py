@@ -146,6 +146,15 @@ class LockMachine:
             and (parse_key(command.request_id) is not None or self.reply_cache.is_full)
         )
 
+    def would_queue_behind_waiters(self, command: Command) -> bool:
+        """Return whether a command is an acquire that would now join an existing queue."""
+        if self.tickets and isinstance(command, Acquire) and command.wait_ms:
+            for request in command.lock_requests:
+                lock = self.table.locks.get(request.lock_name)
+                if lock is not None and lock.has_waiters:
+                    return not self.table.fits_now(command.client_id, request)
+        return False
+
     def apply(self, index: int, batch: Batch) -> Outcomes:
         """Apply the log entry at `index`.
 
