@@ -226,6 +226,10 @@ class NodeSimulation:
         self.cluster.expected_error = DAMAGE_ERROR
         machine.start()
         await asyncio.sleep(rng.uniform(0.01, 0.5))
+        # The node logs the error when it opens its store, for which it needs its peers' reports.
+        async with asyncio.timeout(WAIT_LIMIT_S):
+            while self.cluster.processes[machine] is not machine.process:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
         self.cluster.expected_error = None
         await self.inject_fault()
         await self.until_all_vote()
