@@ -48,7 +48,7 @@ from mesi_cache.core.replication.messages import (
     ViewChosen,
     Withdrawal,
 )
-from mesi_cache.core.replication.planner import plan_last_view, plan_view
+from mesi_cache.core.replication.planner import is_stable, plan_last_view, plan_view
 from mesi_cache.core.replication.shipping import LogShipper
 from mesi_cache.core.replication.state import LossKind, ViewState
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View, ViewPlacement, first_view
@@ -312,6 +312,8 @@ class Replication:
         if not self.is_running or not (self.view.number or self.awaits_first_majority):
             return {}
         silent = self.detector.silent_peers(now_ms, self._settings.isolation_ms)
+        if not silent:
+            return {}
         if len(silent) > len(self._peers) // 2:
             return dict.fromkeys(self._members.names, NO_MAJORITY)
         absent = [name for name in self.view.homes if name not in self.view.running]
@@ -446,8 +448,9 @@ class Replication:
         if heartbeat.term == self.view.term:
             self._peers_in_term[source] = epoch
         self.leases.on_heartbeat(source, heartbeat)
-        statuses = self.detector.heartbeats.values()
-        self._is_any_peer_blocked = any(status.write_block_reason for status in statuses)
+        if heartbeat.write_block_reason or self._is_any_peer_blocked:
+            statuses = self.detector.heartbeats.values()
+            self._is_any_peer_blocked = any(status.write_block_reason for status in statuses)
         chosen = self.agreement.state.view
         if chosen is not None and heartbeat.view_number < chosen.number:
             step.send.append((source, ViewChosen(self._members.version, chosen)))
@@ -636,6 +639,9 @@ class Replication:
         if agreement.is_proposing or is_superseded:
             return NEVER
         statuses = self._statuses(step.now_ms)
+        if self.successor is None and is_stable(self._members, self.view, statuses):
+            self._backoff.cancel()
+            return NEVER
         view = None
         if self._may_vote():
             view = plan_view(self._members, self.view, statuses, self.waiting_members)

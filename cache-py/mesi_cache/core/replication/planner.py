@@ -16,6 +16,16 @@ from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View
 Statuses = Mapping[str, Heartbeat]  # The latest heartbeat of each live member, including this one.
 
 
+def is_stable(members: Members, view: View, statuses: Statuses) -> bool:
+    """Return whether all members run as a settled view lists them. `plan_view` then has no plan."""
+    staying = {
+        name: status.incarnation
+        for name, status in statuses.items()
+        if status.copies == COPIES and not status.is_leaving
+    }
+    return view.is_settled and len(staying) == len(members.names) and staying == view.running
+
+
 def plan_view(
     members: Members, view: View, statuses: Statuses, waiting: Collection[str] = ()
 ) -> View | None:
