@@ -402,6 +402,10 @@ class StreamConnection:
             avoided_for_s = max(0.0, route.avoided.get(link, 0.0) - now_s)
             return -avoided_for_s, _ability(link, route.partition), link is route.link
 
+        # Every tick checks every route, so avoid ranking all links if none can be better.
+        link = route.link
+        if link and not link.is_late and rank(link) == (0, _OWNS, True) and link in self._links:
+            return link, False
         best = max((link for link in self._links if not link.is_late), key=rank, default=None)
         if best is None or rank(best)[0] < 0 or _ability(best, route.partition) == _NO_OWNER:
             self._dialer.dial_any()

@@ -89,12 +89,14 @@ class FlushScheduler:
             self._slow.add(link)
         self._schedule()
 
-    def _linger_until_s(self, link: Flushable) -> float:
-        return max([self._deadlines.get(link, 0.0), *self._shared_deadlines.values()])
+    def _due_times_s(self) -> dict[Flushable, float]:
+        """Return until when each waiting link lingers."""
+        shared_s = max(self._shared_deadlines.values(), default=0.0)
+        return {link: max(self._deadlines.get(link, 0.0), shared_s) for link in self._waiting}
 
     def _schedule(self) -> None:
         """Make `_run` run when the first waiting link is due."""
-        due_s = min(map(self._linger_until_s, self._waiting), default=None)
+        due_s = min(self._due_times_s().values()) if self._waiting else None
         if self._handle is not None:
             if due_s == self._due_s:
                 return
@@ -115,7 +117,7 @@ class FlushScheduler:
             return
         self._handle = None
         now_s = max(self._due_s, self._loop.time())  # A timer can run slightly early.
-        for link in [link for link in self._waiting if self._linger_until_s(link) <= now_s]:
+        for link in [link for link, due_s in self._due_times_s().items() if due_s <= now_s]:
             del self._waiting[link]
             link.flush()
         self._schedule()
