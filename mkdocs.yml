@@ -156,6 +156,7 @@ nav:
           - Speed: secure-app-py/docs/speed.md
           - ASVS checklist: secure-app-py/docs/asvs.md
       - Speed: docs/speed.md
+      - Sizing: docs/sizing.md
       - pytest fixtures: reference/fixtures.md
       - Glossary: docs/glossary.md
       - Changelog: CHANGELOG.md

@@ -79,6 +79,11 @@ def test_benchmark_harness(checkout):
     assert "Lock and release" in checkout.shell(f"{line} --seconds 0.2")
 
 
+def test_sizing_commands(checkout):
+    for line in shell_lines("docs/sizing.md"):
+        assert "| cache | 3 |" in checkout.shell(f"{line} --nodes 3 --seconds 0.5")
+
+
 def test_make_bench_runs_every_service(checkout):
     output = checkout.shell('make bench ARGS="--quick --no_peers"')
     assert all(title in output for title in ("Lock and release", "Produce", "Cache", "Store"))

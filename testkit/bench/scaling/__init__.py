@@ -1,0 +1,1 @@
+"""The cost of the queue and the cache as a cluster grows. See docs/sizing.md."""
