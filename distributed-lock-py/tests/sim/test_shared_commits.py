@@ -15,6 +15,7 @@ from lock_support.simulated_service import SimulatedService, simulate_service
 pytestmark = pytest.mark.sim
 
 SETTLE_S = 0.1
+STEP_S = 0.0001  # Shorter than a commit.
 
 
 def acquire(client_id: str, wait_ms: int = 60_000) -> Acquire:
@@ -43,11 +44,28 @@ def test_only_acquire_behind_other_waiters_shares_the_next_commit(
         await form_queue(service, queue)
         start_index = service.state.applied_index
         service.submit(acquire("dan", wait_ms))
-        await asyncio.sleep(QUEUED_ACQUIRE_DELAY_S / 10)
+        await asyncio.sleep(STEP_S)
         service.submit(Release("ann", "a"))
         await asyncio.sleep(SETTLE_S)
         assert service.state.applied_index - start_index == entry_count
         assert service.holders("a") + service.waiters("a") == next_queue
+
+    simulate_service(tmp_path, Random(1), main)
+
+
+def test_end_of_a_commit_does_not_propose_the_delayed_acquire(tmp_path: Path) -> None:
+    async def main(service: SimulatedService) -> None:
+        await form_queue(service, ["ann", "bob", "cat"])
+        start_index = service.state.applied_index
+        service.submit(Release("ann", "a"))
+        await asyncio.sleep(STEP_S)
+        service.submit(acquire("dan"))
+        while service.holders("a") != ["bob"]:  # noqa: ASYNC110
+            await asyncio.sleep(STEP_S)
+        service.submit(Release("bob", "a"))
+        await asyncio.sleep(SETTLE_S)
+        assert service.state.applied_index - start_index == 2
+        assert service.holders("a") + service.waiters("a") == ["cat", "dan"]
 
     simulate_service(tmp_path, Random(1), main)
 

@@ -106,7 +106,7 @@ log = logging.getLogger(__name__)
 # the next batch while the previous one is being written.
 MAX_BATCHES_IN_FLIGHT = 4
 # How long an acquire that will queue behind other waiters may wait to share a commit.
-QUEUED_ACQUIRE_DELAY_S = 0.002
+QUEUED_ACQUIRE_DELAY_S = 0.005
 # A follower that commits do not need receives entries at most once in this time.
 SPARE_INTERVAL_MS = 25
 # While any deadline is pending, an idle leader appends the cluster time to the log at this interval
@@ -178,7 +178,8 @@ class LockNode:
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
         self._snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
         self._flush_scheduled = False
-        self._delayed_wake: asyncio.TimerHandle | None = None  # See QUEUED_ACQUIRE_DELAY_S.
+        # Set while the inbox waits for QUEUED_ACQUIRE_DELAY_S. Any scheduled flush ends that wait.
+        self._delayed_wake: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
         self._stopping = False
@@ -426,7 +427,7 @@ class LockNode:
             if is_scheduled and (self._unapplied or self._snapshots.is_reading):
                 self._catch_up(deadline_s)
             is_new_leader = self._started_term != core.term and core.is_leader
-            if is_scheduled or is_new_leader or self._proposals.has_unproposed:
+            if is_scheduled or is_new_leader or self._has_due_requests():
                 self._propose()
                 self._reads.flush(core.read_index)
             while core.has_effects:
@@ -456,7 +457,7 @@ class LockNode:
             self._unapplied.extend(effects.committed)
             if effects.persist is None or self._core.is_leader:  # See FOLLOWER_APPLY_DELAY_S.
                 self._catch_up(deadline_s)
-            if self._proposals.has_unproposed:
+            if self._has_due_requests():
                 self._propose()
         if effects.reads_ready:
             for ready_read in effects.reads_ready:
@@ -464,6 +465,9 @@ class LockNode:
             self._reads.serve(self._applied_index)
         for read_id in effects.reads_rejected:
             self._reads.reject(read_id, self.admin.not_leader_error())
+
+    def _has_due_requests(self) -> bool:
+        return self._proposals.has_unproposed and self._delayed_wake is None
 
     def _propose(self) -> None:
         """Propose the waiting requests, or an empty batch if a deadline is due."""
@@ -757,8 +761,9 @@ class LockNode:
                 command.client_id or "*",
                 command.reason,
             )
+        is_batch_due = self._has_due_requests()
         request = self._proposals.submit(command, listener)
-        if not self._machine.would_queue_behind_waiters(command):
+        if is_batch_due or not self._machine.would_queue_behind_waiters(command):
             self._wake()
         elif self._delayed_wake is None:
             self._delayed_wake = self._loop.call_later(QUEUED_ACQUIRE_DELAY_S, self._wake)
