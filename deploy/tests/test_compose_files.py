@@ -9,6 +9,8 @@ import yaml
 from deploy.tests.installed import ROOT, SERVICES
 from secure_store.cli import dev_credentials
 
+pytestmark = pytest.mark.full  # The quick suite does not install PyYAML.
+
 FILES = ["compose.yaml", *(f"{path.name}/deploy/compose.yaml" for path in SERVICES.values())]
 
 

@@ -40,4 +40,8 @@ def test_make_installs_shellcheck_if_missing(tmp_path: Path) -> None:
         timeout=60,
         check=False,
     )
-    assert (result.stdout, result.stderr) == ("-x scripts/lib.sh .ci/run\n", "")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.split() == [
+        *("-x", "scripts/lib.sh", ".ci/run"),
+        *("nodekit/deployment/templates/*.sh", "deploy/tests/*.sh"),
+    ]
