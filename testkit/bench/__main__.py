@@ -108,7 +108,14 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         type=positive_number,
         metavar="FRACTION",
         help="instead of comparing, load each service at this fraction of its peak rate, such as "
-        f"0.7 (default workloads: {', '.join(SUSTAINED_NAMES)})",
+        f"0.5 (default workloads: {', '.join(SUSTAINED_NAMES)})",
+    )
+    parser.add_argument(
+        "--peak_rate",
+        type=positive_number,
+        metavar="PER_SECOND",
+        help="with --sustained and one workload, use this peak instead of measuring it, so that "
+        "other work on the machine does not lower the target",
     )
     parser.add_argument(
         "--update", type=Path, metavar="PAGE", help="also store the rows in this page's table"
@@ -125,6 +132,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--sustained expects a fraction of at most 1, got {arguments.sustained:g}")
     if arguments.sustained and any(workload.blocking for workload in arguments.workloads):
         parser.error("--sustained supports only workloads with tasks. --help lists them")
+    if arguments.peak_rate and not (arguments.sustained and len(arguments.workloads) == 1):
+        parser.error("--peak_rate needs --sustained and exactly one workload")
     arguments.runs = arguments.runs or (PUBLISHED_RUNS if arguments.update else 1)
     if arguments.update and (arguments.no_peers or arguments.runs < PUBLISHED_RUNS):
         parser.error(f"--update needs the peers and at least --runs {PUBLISHED_RUNS}")
@@ -184,7 +193,12 @@ def main(argv: Sequence[str] | None = None) -> None:
 
     if arguments.sustained:
         run = run_sustained(
-            workloads, testbed, store_row, seconds=seconds, fraction=arguments.sustained
+            workloads,
+            testbed,
+            store_row,
+            seconds=seconds,
+            fraction=arguments.sustained,
+            peak_rate=arguments.peak_rate,
         )
     else:
         run = run_comparisons(

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Final, TypeAlias
 
 from testkit.bench import report
-from testkit.bench.load import Driver, Sample, compare
+from testkit.bench.load import Driver, Sample, Target, compare
 from testkit.bench.peers import Peer
 from testkit.bench.servers import Testbed
 from testkit.bench.sustained import Interval, sustain
@@ -81,6 +81,7 @@ async def run_sustained(
     *,
     seconds: float,
     fraction: float,
+    peak_rate: float | None,
 ) -> None:
     """Load each service at a fraction of its peak rate. Print the intervals and a summary."""
 
@@ -90,10 +91,10 @@ async def run_sustained(
     rows = []
     for workload in workloads:
         async with workload.service(testbed) as target:
-            (peak,) = await compare([target], workload.callers, min(seconds, PEAK_MEASUREMENT_S), 1)
-            print(f"\n{workload.title}: the peak is {report.format_number(peak.rate)} per second.")
+            peak = peak_rate or await _measure_peak(target, workload.callers, seconds)
+            print(f"\n{workload.title}: the peak is {report.format_number(peak)} per second.")
             print(f"\n{report.format_header(report.INTERVAL_COLUMNS)}", flush=True)
-            rate = peak.rate * fraction
+            rate = peak * fraction
             intervals = await sustain(
                 target,
                 workload.callers,
@@ -106,3 +107,8 @@ async def run_sustained(
         on_row(rows[-1])
     print(f"\n{report.format_header(report.SUSTAINED_COLUMNS)}")
     print(*map(report.format_row, rows), sep="\n")
+
+
+async def _measure_peak(target: Target, callers: int, limit_s: float) -> float:
+    (sample,) = await compare([target], callers, min(limit_s, PEAK_MEASUREMENT_S), 1)
+    return sample.rate

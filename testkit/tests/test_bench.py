@@ -113,6 +113,7 @@ def test_speed_page_has_a_table_for_each_published_run(flags):
         (["--sync_delay_ms=-1"], "expected a number above 0"),
         (["--sustained=70"], "a fraction of at most 1"),
         (["--sustained=0.7", "store-vault"], "only workloads with tasks"),
+        (["--sustained=0.5", "--peak_rate=100"], "exactly one workload"),
         (["--update=page.md", "--seconds=1"], "at least --seconds 5"),
     ],
 )
