@@ -23,7 +23,7 @@ from typing import Any
 from msgspec.structs import astuple
 
 from cache_support.canonical import FlatState, Flattener, fingerprint
-from mesi_cache.core.invariants import check_cluster, check_machine
+from cache_support.invariants import check_cluster, check_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (

@@ -12,7 +12,7 @@ import pickle
 from enum import Enum
 from typing import Any
 
-from mesi_cache.core.invariants import check_machine
+from cache_support.invariants import check_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import CLIENTS
 from mesi_cache.core.near.borrower import Borrower, HomeSession

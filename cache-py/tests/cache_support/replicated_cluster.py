@@ -10,9 +10,9 @@ import heapq
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from cache_support.invariants import check_cluster, check_machine
 from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
 from mesi_cache.core.directory.write_sessions import cancel_operation
-from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.placement import Placement

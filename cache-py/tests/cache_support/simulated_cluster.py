@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 
+from cache_support.invariants import VersionChecker, check_cluster, check_machine
 from mesi_cache.core.cache import requester
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
-from mesi_cache.core.invariants import VersionChecker, check_cluster, check_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from cache_support.invariants import check_cluster, check_machine
 from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
 from cache_support.simulated_cluster import KEYS, LEASE_MS, NODES, CacheHarness
 from mesi_cache.core.directory.write_sessions import cancel_operation
-from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import Message, Relay
 from mesi_cache.core.records import IdempotencyKey, Operation, WriteId

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from cache_support.invariants import check_machine
 from cache_support.manual_network import ManualNetwork
-from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Incr, Operation, Write
 
 KEYS = st.integers(0, 5)

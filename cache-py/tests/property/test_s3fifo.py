@@ -8,10 +8,10 @@ from itertools import accumulate
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cache_support.invariants import check_machine
 from cache_support.manual_network import ManualNetwork
 from mesi_cache.core.cache.line import Line, Session
 from mesi_cache.core.cache.slots import Policy, S3Fifo, create_slots
-from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Write
 
 

@@ -19,8 +19,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
+from cache_support.invariants import check_cluster, check_machine
 from cache_support.manual_network import ManualNetwork
-from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 

@@ -6,7 +6,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lock_manager.core.locks import invariants
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
@@ -29,6 +28,7 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply
+from lock_support import lock_invariants
 
 
 def parse_lock(text: str) -> LockRequest:
@@ -63,7 +63,7 @@ class MachineDriver:
             Batch(self.now_ms, list(commands), self.lock_delay_ms, RULES_VERSION)
         )
         self.outcomes = self.machine.apply(self.index, decode_batch(payload))
-        invariants.check(self.machine)
+        lock_invariants.check(self.machine)
         for resolution in self.outcomes.resolutions:
             for ticket in resolution.tickets:
                 self.resolved[ticket] = resolution.reply

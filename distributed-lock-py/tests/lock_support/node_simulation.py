@@ -24,8 +24,8 @@ from random import Random
 from unittest import mock
 
 from lock_manager.client import Holder, LockClient, LockHeld, LockTimeout
-from lock_manager.core.locks import invariants
 from lock_manager.core.locks import machine as lock_machine
+from lock_support import lock_invariants
 from lock_support.disk_faults import DAMAGE_ERROR, STORE_FILES
 from lock_support.http_clients import HttpClients
 from lock_support.liveness import LockLiveness
@@ -336,7 +336,7 @@ class NodeSimulation:
             await asyncio.sleep(rng.uniform(0, 0.5))
             await step()
             for node in cluster.nodes.values():
-                invariants.check(node.state_and_time()[0], allow_overdue=True)
+                lock_invariants.check(node.state_and_time()[0], allow_overdue=True)
         self.is_ending = True
         async with asyncio.timeout(2 * WAIT_LIMIT_S):
             await asyncio.gather(*applications)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from lock_manager.core.invariants import DiskImage, RaftChecker
 from lock_manager.core.raft import (
     Accepted,
     Configuration,
@@ -31,6 +30,7 @@ from lock_manager.core.raft import (
     TransferAborted,
     WonElection,
 )
+from lock_support.raft_invariants import DiskImage, RaftChecker
 from testkit.sim import Disk, Host
 
 NOT_LEADER = "not leader"

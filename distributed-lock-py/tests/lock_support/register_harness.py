@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.core.invariants import RaftChecker, check_logs_match
 from lock_manager.core.raft import Configuration, LogEntry, Member, Message, Role
+from lock_support.raft_invariants import RaftChecker, check_logs_match
 from lock_support.raft_node import (
     LOST,
     NOT_LEADER,

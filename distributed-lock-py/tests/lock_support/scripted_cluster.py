@@ -11,7 +11,6 @@ from collections import deque
 
 import msgspec
 
-from lock_manager.core.invariants import DiskImage, RaftChecker, check_logs_match
 from lock_manager.core.raft import (
     Configuration,
     EntryKind,
@@ -25,6 +24,7 @@ from lock_manager.core.raft import (
     RestoredState,
     Snapshot,
 )
+from lock_support.raft_invariants import DiskImage, RaftChecker, check_logs_match
 
 # The limit for one call to stabilize(). A cluster that exceeds it is assumed to be in a loop.
 MAX_DELIVERIES = 100_000

@@ -24,7 +24,6 @@ sys.path[:0] = [str(HERE.parent.parent / "src"), str(HERE.parent)]
 
 import msgspec  # noqa: E402 - sys.path must be set first
 
-from lock_manager.core.invariants import InvariantError  # noqa: E402
 from lock_manager.core.raft import (  # noqa: E402
     AppendEntries,
     AppendReply,
@@ -34,6 +33,7 @@ from lock_manager.core.raft import (  # noqa: E402
     RequestVote,
     VoteReply,
 )
+from lock_support.raft_invariants import InvariantError  # noqa: E402
 from lock_support.scripted_cluster import ClusterSettings, InitialState, ScriptedCluster  # noqa: E402
 
 

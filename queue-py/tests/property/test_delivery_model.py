@@ -13,7 +13,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import ReceiptSpans, flatten_entries, receipts_of
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import (
     MessageMeta,
     Receipt,
@@ -25,6 +24,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import merge_lsn_spans
 from message_queue.core.ids import pack_lsn
+from queue_support.delivery_invariants import check
 
 pytestmark = pytest.mark.full
 

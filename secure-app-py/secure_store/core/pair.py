@@ -20,8 +20,8 @@ quarantines any data beyond the common history.
 
 The entry point is `machine.step()`. `primary.py` and `replica.py` implement the two roles,
 `failover.py` adds automatic promotion with a witness, `step_down.py` replaces a primary whose disk
-is faulty, and `invariants.py` lists the invariants. The state machine is deterministic, and it
-receives the monotonic time as `now_ms`.
+is faulty, and `tests/store_support/invariants.py` lists the invariants. The state machine is
+deterministic, and it receives the monotonic time as `now_ms`.
 """
 
 from __future__ import annotations

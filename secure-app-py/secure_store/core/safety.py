@@ -1,7 +1,7 @@
 """The safety checks that run in production. Each takes constant time.
 
 A violation means that the code or the hardware is faulty, so the process stops before it acts on
-the broken state. `invariants.py` has the more expensive checks that only the tests run.
+the broken state. The more expensive checks are in `tests/store_support/invariants.py`.
 """
 
 from __future__ import annotations

@@ -35,10 +35,10 @@ from secure_store.core.effects import (
     WritesArrived,
     WritesPlanned,
 )
-from secure_store.core.invariants import check_chain
 from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd, SnapshotRows
 from secure_store.core.pair import PairState
 from secure_store.core.records import EMPTY_LOG, Position, Record
+from store_support.invariants import check_chain
 from store_support.sim_streams import Reset, Segment, Stream, Syn
 from store_support.sim_witness import WITNESS, WitnessPacket
 from testkit.sim import Disk, Host

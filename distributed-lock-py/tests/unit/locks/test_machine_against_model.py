@@ -17,7 +17,7 @@ from hypothesis.stateful import (
 )
 from msgspec.structs import astuple, replace
 
-from lock_manager.core.locks import invariants, machine, snapshot, views
+from lock_manager.core.locks import machine, snapshot, views
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
@@ -61,6 +61,7 @@ from lock_manager.core.locks.replies import (
     WithdrawDone,
     Withdrawn,
 )
+from lock_support import lock_invariants
 from lock_support.reference_model import LockSpec, Options, ReferenceModel
 
 pytestmark = pytest.mark.full
@@ -476,7 +477,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def machine_is_consistent(self) -> None:
-        invariants.check(self.machine)
+        lock_invariants.check(self.machine)
 
     @invariant()
     def tables_are_equal(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from lock_manager.core.locks import invariants, machine, snapshot, views
+from lock_manager.core.locks import machine, snapshot, views
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
@@ -30,6 +30,7 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Renewed,
 )
+from lock_support import lock_invariants
 
 LOCK_COUNT = 40
 MAX_EXPIRATIONS = 4
@@ -65,7 +66,7 @@ class ExpiringLocks:
         self.index += 1
         batch = Batch(at_ms, list(commands), lock_delay_ms, self.rules)
         outcomes = self.machine.apply(self.index, batch)
-        invariants.check(self.machine, allow_overdue=len(outcomes.expired) >= MAX_EXPIRATIONS)
+        lock_invariants.check(self.machine, allow_overdue=len(outcomes.expired) >= MAX_EXPIRATIONS)
         return outcomes
 
 

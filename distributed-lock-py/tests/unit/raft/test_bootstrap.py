@@ -6,8 +6,8 @@ from itertools import permutations
 
 import pytest
 
-from lock_manager.core.invariants import DiskImage
 from lock_manager.core.raft import Configuration, Member, Message, RaftConfig, RaftCore, Role
+from lock_support.raft_invariants import DiskImage
 
 INITIAL_MEMBERS = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)))
 

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lock_manager.core.invariants import DiskImage, RaftChecker
 from lock_manager.core.raft import (
     AppendEntries,
     AppendReply,
@@ -26,6 +25,7 @@ from lock_manager.core.raft import (
     VoteReply,
 )
 from lock_manager.core.raft.membership import encode_configuration
+from lock_support.raft_invariants import DiskImage, RaftChecker
 from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
 pytestmark = pytest.mark.full

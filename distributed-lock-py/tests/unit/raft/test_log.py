@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lock_manager.core.invariants import DiskImage
 from lock_manager.core.raft import Configuration, EntryKind, LogEntry, Snapshot
 from lock_manager.core.raft.log import RaftLog
+from lock_support.raft_invariants import DiskImage
 
 # Each step is (operation, number, extra). The number is an entry count or an index. The extra
 # value is the term increase for "append", the number of entries to keep for "compact", and

@@ -21,7 +21,6 @@ from pathlib import Path
 
 import pytest
 
-from lock_manager.core.invariants import DiskImage
 from lock_manager.core.raft import (
     HardState,
     LogEntry,
@@ -30,6 +29,7 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.storage import CorruptStoreError, Store
+from lock_support.raft_invariants import DiskImage
 from lock_support.store_samples import MEMBERS, OWNER, entry
 from testkit.cluster.waiting import TIMEOUT_SCALE
 

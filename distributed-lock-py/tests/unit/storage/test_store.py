@@ -16,7 +16,6 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from lock_manager.core.invariants import DiskImage
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import (
     HardState,
@@ -29,6 +28,7 @@ from lock_manager.storage import store as store_module
 from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.disk_reserve import DiskFullError
 from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_support.raft_invariants import DiskImage
 from lock_support.store_samples import MEMBERS, OWNER, entry
 
 

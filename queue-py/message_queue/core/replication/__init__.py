@@ -61,8 +61,9 @@ disks.py            taking over from a node with a full or stalled disk
 clock.py            cluster time
 membership.py       moving partitions, joining and leaving
 replicator.py       the entry point for all partitions of a node
-core/invariants.py  the invariants that every simulation checks
 ```
+
+`tests/queue_support/replication_invariants.py` has the invariants that every simulation checks.
 
 The core performs no I/O. The caller passes in the time and a random seed, and carries out the
 returned effects:

@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 
-from message_queue.core.invariants import CommitHistory, check_leaders, check_node, check_state
 from message_queue.core.messages import (
     RING_PARTITION,
     AppendRecord,
@@ -35,6 +34,12 @@ from message_queue.core.replication import (
     PartitionState,
     ReplicationConfig,
     Replicator,
+)
+from queue_support.replication_invariants import (
+    CommitHistory,
+    check_leaders,
+    check_node,
+    check_state,
 )
 
 PARTITION = 0

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from message_queue.core.invariants import CommitHistory, check_leaders, check_node, check_state
 from message_queue.core.messages import (
     Membership,
 )
 from message_queue.core.replication import NEVER_MS, PartitionState, ReplicationConfig, Replicator
+from queue_support.replication_invariants import (
+    CommitHistory,
+    check_leaders,
+    check_node,
+    check_state,
+)
 from queue_support.sim.core_node import VISIBILITY_MS, SimNode
 from testkit.checkers import total_queue
 from testkit.sim import (

@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from message_queue.core.delivery.in_flight import Leased, flatten_entries, receipts_of
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.machine import SETTINGS_PREFIX, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, Receipt, decode_meta
 from message_queue.core.ids import message_id, pack_lsn, parse_id, unpack_lsn
@@ -36,6 +35,7 @@ from message_queue.core.replication import (
     LeadershipLost,
     PartitionState,
 )
+from queue_support.delivery_invariants import check
 from queue_support.sim.checker import StoppingHarness
 from queue_support.sim.core_node import SimNode, through_codec
 from testkit.checkers import total_queue

@@ -25,8 +25,6 @@ import msgspec
 import pytest
 
 from message_queue import config as configuration
-from message_queue.core.delivery.invariants import check as check_delivery
-from message_queue.core.invariants import check_leaders, check_node
 from message_queue.metrics import Metrics
 from message_queue.node import membership
 from message_queue.node import node as node_module
@@ -45,7 +43,9 @@ from message_queue.storage.data_dir import Identity, open_data_dir
 from message_queue.transport.peers import VERSIONS, Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
+from queue_support.delivery_invariants import check as check_delivery
 from queue_support.isolated_node import intact_lifecycle
+from queue_support.replication_invariants import check_leaders, check_node
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 

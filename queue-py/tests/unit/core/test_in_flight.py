@@ -16,7 +16,6 @@ from message_queue.core.delivery.in_flight import (
     flatten_entries,
     receipts_of,
 )
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import (
     MessageMeta,
     Receipt,
@@ -27,6 +26,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
+from queue_support.delivery_invariants import check
 
 EPOCH = 3
 """The leader's epoch. The receipt "3.1" therefore identifies a first delivery."""

@@ -14,7 +14,6 @@ import pytest
 
 from message_queue.core.delivery import proposals
 from message_queue.core.delivery.in_flight import encode_leases, flatten_entries
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.leasing import SLICE_SIZE
 from message_queue.core.delivery.machine import (
     MAX_PRODUCE_BATCH_BYTES,
@@ -35,6 +34,7 @@ from message_queue.core.operations import (
     ack_statuses_decoder,
 )
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
+from queue_support.delivery_invariants import check
 
 PARTITION = 5
 EPOCH = 130

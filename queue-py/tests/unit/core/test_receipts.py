@@ -6,7 +6,6 @@ A receipt has the form "epoch.attempt", where the epoch is the term of the leade
 from __future__ import annotations
 
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import (
     MessageEntry,
     Receipt,
@@ -15,6 +14,7 @@ from message_queue.core.delivery.message import (
     parse_receipt,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from queue_support.delivery_invariants import check
 
 EPOCH = 3
 

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases, flatten_entries
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import MessageEntry, Settings, State
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from queue_support.delivery_invariants import check
 
 LEASE_MS = 100
 

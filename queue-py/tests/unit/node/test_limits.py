@@ -17,11 +17,11 @@ import pytest
 
 from message_queue.core.delivery.backlog import IndexEntry, WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
-from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import MessageMeta, Verdict
 from message_queue.core.delivery.partition_queues import MAX_IDLE_QUEUES, PartitionQueues
 from message_queue.core.ids import pack_lsn
 from message_queue.core.operations import MAX_RESPONSE_BYTES
+from queue_support.delivery_invariants import check
 
 MEGABYTE = 1 << 20
 

@@ -27,10 +27,10 @@ from secure_store.core.effects import (
     WritesArrived,
     WritesPlanned,
 )
-from secure_store.core.invariants import check_node
 from secure_store.core.messages import HandoverReady, Hello, Mode, Reject, Role
 from secure_store.core.pair import Phase
 from secure_store.core.records import EMPTY_LOG, Position, follows, next_record
+from store_support.invariants import check_node
 
 
 class ManualPair:

@@ -1,7 +1,8 @@
 """Constant-time checks of Raft's safety rules, which also run in production.
 
 They run in `RaftCore.drain`, so a broken state never reaches the disk, a peer or a client. They
-read only this node's own state. The thorough checks for the simulations are in `invariants.py`.
+read only this node's own state. The thorough checks for the simulations are in
+`tests/lock_support/raft_invariants.py`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 `check` inspects the entire state, so only tests and simulations call it.
 
-Holds, waiters, tickets and weights are defined in `state`. Guarantee numbers refer to
+Holds, waiters, tickets and weights are defined in `core/locks/state.py`. Guarantee numbers refer to
 docs/guarantees.md.
 """
 

@@ -1,7 +1,7 @@
 """Invariants of the replication state machine, which the tests check after every step.
 
 A violation is a bug, so these functions use `assert`, and a simulation stops at the first failure.
-`pair.py` defines the terms *decided*, *visible* and *in-step flag*.
+`core/pair.py` defines the terms *decided*, *visible* and *in-step flag*.
 """
 
 from __future__ import annotations
