@@ -48,20 +48,26 @@ def test_only_the_variable_makes_dev_leave_loopback(dev, package):
         assert all("=127.0.0.1:" in flag for n in nodes for flag in n.flags if "addr=" in flag)
 
 
+@pytest.mark.parametrize("package", PACKAGES)
+def test_several_nodes_in_a_container_stay_on_loopback(dev, package):
+    result, nodes = dev(package, "--nodes=2")
+    assert (result.exit_code, len(nodes)) == (0, 2)
+    assert all("=127.0.0.1:" in flag for n in nodes for flag in n.flags if "addr=" in flag)
+
+
 @pytest.mark.parametrize(
-    ("arguments", "variables"),
+    ("variable", "value"),
     [
-        (["--nodes=2"], {}),
-        ([], {"DEV_CONTAINER": "maybe"}),
-        ([], {"DEV_HOSTS": "store:8000"}),
-        ([], {"SECURE_STORE_TOKEN": "token-admin-123"}),
-        ([], {"SECURE_STORE_TOKEN": "é" * 30}),
+        ("DEV_CONTAINER", "maybe"),
+        ("DEV_HOSTS", "store:8000"),
+        ("SECURE_STORE_TOKEN", "token-admin-123"),
+        ("SECURE_STORE_TOKEN", "é" * 30),
     ],
 )
-def test_wrong_setting_is_named_and_starts_nothing(dev, arguments, variables):
-    result, nodes = dev("secure_store", *arguments, **variables)
+def test_wrong_setting_is_named_and_starts_nothing(dev, variable, value):
+    result, nodes = dev("secure_store", **{variable: value})
     assert (result.exit_code, nodes) == (2, [])
-    assert next(iter(variables), "--nodes") in result.output
+    assert variable in result.output
 
 
 def test_store_replaces_only_the_credentials_that_must_change(dev, tmp_path):

@@ -324,14 +324,15 @@ def _add_dev(group: Program) -> None:
         FLAGS are passed to each node (see `serve --help`). A node that is killed is restarted.
 
         The nodes listen only on loopback. With DEV_CONTAINER=yes, which the container image sets,
-        one node listens on all addresses at exactly --port, and keeps its data in ./dev.
+        one node listens on all addresses at exactly --port, and keeps its data in ./dev. That does
+        not apply if --nodes is above 1.
         """
         try:
-            if dev_container.is_selected():
-                run, count, directory = dev_container.run, 1, dev_container.DEFAULT_DIRECTORY
-            else:
-                run, count, directory = dev_cluster.run, cluster.count, f"data/{cluster.command}"
-            sys.exit(run(cluster, port, nodes or count, directory if data is None else data, flags))
+            if dev_container.is_selected() and nodes in (None, 1):
+                directory = dev_container.DEFAULT_DIRECTORY if data is None else data
+                sys.exit(dev_container.run(cluster, port, directory, flags))
+            directory = f"data/{cluster.command}" if data is None else data
+            sys.exit(dev_cluster.run(cluster, port, nodes or cluster.count, directory, flags))
         except ConfigError as error:
             fail(str(error), dev_cluster.EXIT_STARTUP_FAILED)
 
