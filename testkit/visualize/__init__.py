@@ -1,8 +1,9 @@
 """Step-by-step visualization of a run: each message, and the state of every node after it.
 
-A run is first recorded (recording.py) and then shown in a terminal (terminal.py) or as an HTML page
-(page.py). scenarios.py records scripted scenarios, and simulation.py records simulations. Each
-service defines how its nodes and messages are displayed in its `tests/sim/view.py`.
+A run is first recorded (recording.py) and then shown in a terminal (terminal.py), as an HTML page
+(page.py) or as a diagram for a manual (sequence_diagram.py). scenarios.py records scripted
+scenarios, and simulation.py records simulations. Each service defines how its nodes and messages
+are displayed in its `tests/sim/view.py`.
 """
 
 from testkit.visualize.recording import Box, Identity, Message, Recording, Row, format_fields

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 MAX_FRAMES: Final = 2_000
 MAX_FIELD_LENGTH: Final = 40
+CLIENT: Final = "client"  # The source of every request and the target of every response.
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,8 @@ Row = Mapping[str, Cell]
 class Message:
     """The description of a message between two nodes.
 
-    A `routine` message, such as a heartbeat, is shown only with `--heartbeats`.
+    A `routine` message, such as a heartbeat, is shown only with `--heartbeats`. `label` is the
+    short text for a sequence diagram, which omits a message without one.
     """
 
     source: str
@@ -43,6 +45,7 @@ class Message:
     kind: str
     detail: str = ""
     routine: bool = False
+    label: str = ""
 
     def __str__(self) -> str:
         return f"{self.source} -> {self.target}  {self.kind} {self.detail}".rstrip()
@@ -109,6 +112,8 @@ class Recording:
     is_truncated: bool = False
     frames: list[Frame] = field(default_factory=list)
     arrows: list[Arrow] = field(default_factory=list)
+    # The requests and responses for a sequence diagram, each with the index of its frame.
+    client_messages: list[tuple[int, Message]] = field(default_factory=list)
     _in_flight_arrows: dict[Hashable, Arrow] = field(default_factory=dict)
     _notes: list[str] = field(default_factory=list)
     _caption: str = ""
@@ -160,10 +165,21 @@ class Recording:
         if not self.is_truncated:
             self._notes.append(text)
 
+    def request(self, node: str, label: str) -> None:
+        """Add a client's request to the next frame."""
+        message = Message(CLIENT, node, "request", label=label)
+        self.client_messages.append((len(self.frames), message))
+
+    def response(self, node: str, label: str) -> None:
+        """Add a node's response to the next frame."""
+        message = Message(node, CLIENT, "response", label=label)
+        self.client_messages.append((len(self.frames), message))
+
     def add_caption(self, caption: str, rows: Mapping[str, Row], clock: str = "") -> None:
         """Start a new caption. Frames before the first caption are setup and are discarded."""
         if not self._caption:
             self.frames = []
+            self.client_messages = []
             self.arrows = list(self._in_flight_arrows.values())
             self.is_truncated = False
             for arrow in self.arrows:

@@ -48,7 +48,7 @@ def load_view(target: str) -> View:
     return load(str(file)) if file.is_file() else PlainView()
 
 
-class _Recorder:
+class Recorder:
     """A `Watcher` that turns network and trace events into the frames of a recording."""
 
     def __init__(self, recording: Recording, view: View, from_ms: float) -> None:
@@ -64,6 +64,7 @@ class _Recorder:
         return self._world.clock.now_ms >= self._from_ms and not self._recording.is_truncated
 
     def begin(self, world: World[Any]) -> None:
+        """Start observing the network and the trace of `world`."""
         self._world = world
         world.network.tap = self._on_network_event
         world.trace.tap = self._on_trace_event
@@ -98,12 +99,19 @@ class _Recorder:
             self._events.append(f"{text}: {kind}")
 
     def after_step(self) -> None:
+        """Record a frame for the events since the last call."""
         if self._is_recording:
-            rows = {name: self._build_row(name) for name in self._world.names}
             event = "; ".join(self._events) or "time passes"
-            clock = f"{self._world.clock.now_ms:.1f} ms"
-            self._recording.frame(event, rows, clock, minor=not self._had_fault)
+            self._recording.frame(event, self.rows(), self.clock(), minor=not self._had_fault)
             self._events, self._had_fault = [], False
+
+    def rows(self) -> dict[str, Row]:
+        """Return the current state of every node, by name."""
+        return {name: self._build_row(name) for name in self._world.names}
+
+    def clock(self) -> str:
+        """Return the current virtual time as text."""
+        return f"{self._world.clock.now_ms:.1f} ms"
 
     def _build_row(self, name: str) -> Row:
         world = self._world
@@ -128,7 +136,7 @@ def record(
     """
     recording.legend = view.LEGEND
     try:
-        watcher = _Recorder(recording, view, from_ms)
+        watcher = Recorder(recording, view, from_ms)
         return run(scenario, seed, fingerprint=True, watcher=watcher).fingerprint
     except SimFailure as failure:
         recording.failure = failure.reason

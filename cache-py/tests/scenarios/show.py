@@ -31,6 +31,14 @@ EVENTS = {
     "evict": "{} evicts its least recently used line",
     "restart": "{} crashes and restarts",
 }
+# The label of each step that is a client's request.
+REQUESTS = {
+    "read": "read {1}",
+    "write": "write {1} = {2}",
+    "cas": "write {1} = {3} if version {2}",
+    "incr": "add {2} to {1}",
+    "delete": "delete {1}",
+}
 
 
 class ObservedNetwork(runner.ManualNetwork):
@@ -56,6 +64,8 @@ class RecordedPlayer(runner.Player):
 
     def step(self, verb: str, *args: Any) -> None:
         super().step(verb, *args)
+        if verb in REQUESTS:
+            self.recording.request(args[0], REQUESTS[verb].format(*args))
         if verb == "say":
             self.recording.add_caption(str(args[0]), self.rows())
         elif verb in EVENTS:
@@ -87,6 +97,8 @@ class RecordedPlayer(runner.Player):
                     {name: value for name, value in fields.items() if value is not None}
                 )
                 self.recording.note(f"{handle[0]} responds to its client: {text}")
+                label = fields.get("status", fields.get("value", text))
+                self.recording.response(handle[0], str(label))
         in_flight = [(*link, message) for link, queue in net.in_flight.items() for message in queue]
         self.recording.in_flight(
             {

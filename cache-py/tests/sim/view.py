@@ -89,7 +89,8 @@ def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -
     is_routine = isinstance(payload, Hello | Renew) or (
         isinstance(payload, RenewAck) and not payload.pending
     )
-    return Message(source, target, type(payload).__name__, detail, is_routine)
+    kind = type(payload).__name__
+    return Message(source, target, kind, detail, is_routine, label=f"{kind} {detail}")
 
 
 def message(source: str, target: str, sent: tuple[int, Any]) -> Message:

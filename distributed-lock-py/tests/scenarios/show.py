@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,19 @@ STEP_CAPTIONS = {
 
 
 def describe(message: raft.Message) -> Message:
-    return view.message(node_name(message.sender), node_name(message.to), message)
+    description = view.message(node_name(message.sender), node_name(message.to), message)
+    match message:
+        case raft.AppendEntries(entries=[]):
+            return description
+        case raft.AppendEntries(entries=entries):
+            detail = ", ".join(f"entry {entry.index}" for entry in entries)
+        case raft.AppendReply(success=success, match_index=index):
+            detail = f"stored up to {index}" if success else "rejected"
+        case raft.VoteReply(granted=granted):
+            detail = "granted" if granted else "denied"
+        case _:
+            detail = ""
+    return replace(description, label=f"{description.kind}, term {message.term}\n{detail}")
 
 
 class RecordedCluster(ScriptedCluster):
@@ -46,18 +59,29 @@ class RecordedCluster(ScriptedCluster):
 
     def __init__(self, recording: Recording, *args: Any) -> None:
         self.recording = recording
+        self.proposals: list[tuple[int, int, int]] = []
+        """The (node, term, index) of each command that its node has not committed yet."""
+        self.is_delivering_heartbeat = False
+        """Whether a node is handling a message without entries. Diagrams omit it and its reply."""
         super().__init__(*args)
 
     def _post(self, message: raft.Message) -> None:
+        description = describe(message)
+        if self.is_delivering_heartbeat:
+            description = replace(description, label="")
         # The message counts as lost unless frame() finds it on a link.
-        self.recording.sent(Identity(message), describe(message))
+        self.recording.sent(Identity(message), description)
         super()._post(message)
 
     def deliver_message(self, message: raft.Message) -> None:
         self.recording.arrived(Identity(message), describe(message))
+        self.is_delivering_heartbeat = (
+            isinstance(message, raft.AppendEntries) and not message.entries
+        )
         try:
             super().deliver_message(message)
         finally:
+            self.is_delivering_heartbeat = False
             self.frame(str(describe(message)))
 
     def frame(self, event: str) -> None:
@@ -66,6 +90,11 @@ class RecordedCluster(ScriptedCluster):
             if line := explain.describe_notification(notification, node_name):
                 self.recording.note(f"{node_name(node_id)}: {line}")
         self.notifications.clear()
+        for node_id, term, index in list(self.proposals):
+            core = self.nodes[node_id].core
+            if core.commit_index >= index and core.entry_term(index) == term:
+                self.proposals.remove((node_id, term, index))
+                self.recording.response(node_name(node_id), "committed")
         self.recording.in_flight(
             {
                 Identity(message): describe(message)
@@ -100,6 +129,12 @@ class RecordedPlayer(runner.Player):
     def play(self, step: list[Any]) -> None:
         super().play(step)
         action, *args = step
+        if action == "propose":
+            node_id, command = args
+            self.recording.request(node_name(node_id), str(command))
+            node = self.cluster.nodes[node_id]
+            if node.running and node.core.role is raft.Role.LEADER:
+                self.cluster.proposals.append((node_id, node.core.term, node.core.last_index))
         if action == "say":
             self.recording.add_caption(args[0], self.cluster.rows())
         elif action in STEP_CAPTIONS:

@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from message_queue.core.messages import Frame, leader_of
+from message_queue.core.messages import (
+    Ack,
+    Append,
+    AppendReply,
+    Copies,
+    Frame,
+    Heartbeat,
+    HeartbeatReply,
+    PeerMessage,
+    PreVoteReply,
+    Pull,
+    Put,
+    RequestVote,
+    Seal,
+    Vote,
+    leader_of,
+)
 from message_queue.core.replication import Effects
+from message_queue.core.sequence_sets import SequenceSet
 from queue_support.scenarios.cluster import PARTITION
 from queue_support.scenarios.steps import Steps
 from testkit.sim.loading import load
@@ -48,10 +66,6 @@ def node_name(position: int) -> str:
     return f"node{chr(ord('A') + position)}" if 0 <= position < 26 else f"node{position}"
 
 
-def describe_frame(sender: int, receiver: int, frame: Frame) -> Message:
-    return view.message(node_name(sender), node_name(receiver), frame)
-
-
 class RecordedSteps(Steps):
     """A step interpreter that records a frame of the visualization after every event."""
 
@@ -60,6 +74,8 @@ class RecordedSteps(Steps):
         self.reported: dict[str, str] = {}
         self.batch_of: dict[str, str] = {}
         """For each message, the first message of its batch, which is the key in `outcomes`."""
+        self.receiver_of: dict[str, int] = {}
+        """For each produce or ack in `outcomes`, the node that received it."""
         super().__init__(config)
         self.frame("the nodes start")
 
@@ -75,7 +91,14 @@ class RecordedSteps(Steps):
 
     def produce(self, i: int, *names: str) -> None:
         self.batch_of |= dict.fromkeys(names, names[0])
+        self.receiver_of[names[0]] = i
+        self.recording.request(node_name(i), f"produce {', '.join(names)}")
         super().produce(i, *names)
+
+    def ack(self, i: int, name: str) -> None:
+        self.receiver_of[f"ack {name}"] = i
+        self.recording.request(node_name(i), f"ack {name}")
+        super().ack(i, name)
 
     def tick(self, i: int) -> None:
         super().tick(i)
@@ -84,29 +107,64 @@ class RecordedSteps(Steps):
     def run(self, i: int, effects: Effects) -> None:
         for to, message in effects.send:
             if (i, to) in self.cuts or self.nodes[to].core is None:
-                self.recording.lost(object(), describe_frame(i, to, Frame(i, 0, (message,))))
+                self.recording.lost(object(), self.describe(i, to, Frame(i, 0, (message,))))
         super().run(i, effects)
 
     def _arrive(self, sender: int, receiver: int, frame: Frame) -> None:
-        self.recording.arrived(Identity(frame), describe_frame(sender, receiver, frame))
+        self.recording.arrived(Identity(frame), self.describe(sender, receiver, frame))
         try:
             super()._arrive(sender, receiver, frame)
         finally:
-            self.frame(str(describe_frame(sender, receiver, frame)), minor=True)
+            self.frame(str(self.describe(sender, receiver, frame)), minor=True)
 
     def frame(self, event: str, *, minor: bool = False) -> None:
         for operation, outcome in self.outcomes.items():
             if self.reported.get(operation) != outcome:
                 self.recording.note(f"the response to {operation!r}: {outcome}")
+                if outcome == "ok" and operation in self.receiver_of:
+                    self.recording.response(node_name(self.receiver_of[operation]), outcome)
         self.reported = dict(self.outcomes)
         self.recording.in_flight(
             {
-                Identity(item): describe_frame(sender, receiver, item)
+                Identity(item): self.describe(sender, receiver, item)
                 for (sender, receiver), link in self.links.items()
                 for item in link
             }
         )
         self.recording.frame(event, self.rows(), self.clock(), minor=minor)
+
+    def describe(self, sender: int, receiver: int, frame: Frame) -> Message:
+        message = view.message(node_name(sender), node_name(receiver), frame)
+        return replace(message, label="\n".join(map(self.label, frame.messages)))
+
+    def label(self, message: PeerMessage) -> str:
+        """Describe a peer message for a sequence diagram, with names in place of LSNs."""
+        match message:
+            case Heartbeat() | HeartbeatReply():
+                return ""
+            case Append(entries=[Put(body=body)]):
+                detail = f"put {body.decode()}"
+            case Append(entries=[Ack(targets=targets)]):
+                detail = f"ack {self.names(SequenceSet(targets))}"
+            case AppendReply(upto=0):
+                detail = "seal stored"
+            case PreVoteReply(granted=granted):
+                detail = "granted" if granted else "denied"
+            case RequestVote(epoch=epoch):
+                detail = f"epoch {epoch}"
+            case Vote(summary=summary) | Seal(summary=summary):
+                context, held = SequenceSet(summary.context), SequenceSet.from_chunks(summary.held)
+                detail = f"context {self.names(context)}\nheld {self.names(held)}"
+            case Pull(wanted=spans):
+                detail = self.names(SequenceSet(spans))
+            case Copies(copies=copies):
+                detail = ", ".join(copy.body.decode() for copy in copies)
+            case _:
+                return type(message).__name__
+        return f"{type(message).__name__}: {detail}"
+
+    def names(self, lsns: SequenceSet) -> str:
+        return ", ".join(name for name, lsn in self.lsns.items() if lsns.has(*lsn)) or "none"
 
     def clock(self) -> str:
         if self.now_ms < 60_000:
