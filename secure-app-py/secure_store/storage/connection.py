@@ -37,7 +37,7 @@ from secure_store.vendor.nodekit.system.sqlite import (
 
 SCHEMA_VERSION = 3
 PAGE_BYTES = 4096
-WAL_BYTES = 4 << 20  # The data written between two checkpoints (see writer.py), plus a margin.
+WAL_BYTES = 4 << 20  # The data between two checkpoints (see space_upkeep.py), plus a margin.
 # A log that a snapshot has grown is truncated to this size. Concurrent writes can need 7 MiB, and
 # would otherwise grow the file again after each checkpoint.
 MAX_IDLE_WAL_BYTES = 8 << 20

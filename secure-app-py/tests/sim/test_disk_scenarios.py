@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 
 from secure_store.node import disk_monitor, engine
-from secure_store.storage import connection, repair, writer
+from secure_store.storage import connection, repair, space_upkeep
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.transport.link import ReplicationLinks
@@ -178,7 +178,7 @@ async def test_syncs_below_the_threshold_do_not_fail_the_audit_log(pair: Simulat
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the writer's limits down to a disk of 4 MiB."""
     for name in ("CHECKPOINT_BYTES", "LOW_SPACE_LOG_BYTES", "MAX_UNUSED_BYTES", "SHRINK_BYTES"):
-        monkeypatch.setattr(writer, name, 128 << 10)
+        monkeypatch.setattr(space_upkeep, name, 128 << 10)
 
 
 @pytest.mark.usefixtures("small_limits")
@@ -482,7 +482,7 @@ async def test_writes_do_not_wait_for_a_repair_by_snapshot(
 ) -> None:
     a, b = pair.nodes
     pair.expected_errors.append("database missing")
-    monkeypatch.setattr(writer, "MAX_LOG_RECORDS", 2)
+    monkeypatch.setattr(space_upkeep, "MAX_LOG_RECORDS", 2)
     for _ in range(2):  # The primary trims a batch of records when it applies the next one.
         await write_secrets(pair)
         await asyncio.sleep(0.6)

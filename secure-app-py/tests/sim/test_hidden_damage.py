@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from secure_store.node import disk_monitor
-from secure_store.storage import data_dir, writer
+from secure_store.storage import data_dir, space_upkeep
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, Reply, SimulatedPair, simulate, simulated
 from testkit.damage import sample_matrix
@@ -169,7 +169,7 @@ async def test_replica_takes_over_from_a_copy_older_than_its_log(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = pair.nodes
-    monkeypatch.setattr(writer, "MAX_LOG_RECORDS", 2)
+    monkeypatch.setattr(space_upkeep, "MAX_LOG_RECORDS", 2)
     await roll_back(pair, a)
     a.start()
     b.start()

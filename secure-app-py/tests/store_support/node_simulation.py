@@ -27,7 +27,7 @@ from random import Random
 from unittest import mock
 
 from secure_store.node.audit_outbox import REPLACED_DETAIL
-from secure_store.storage import writer
+from secure_store.storage import space_upkeep
 from store_support.liveness import StoreLiveness
 from store_support.node_workload import Workload
 from store_support.simulated_host import Host
@@ -381,7 +381,7 @@ def run_node_simulation(seed: int, root: Path, step_count: int | None = None) ->
     # With these limits, a short run trims the log, sends snapshots and writes checkpoints.
     limits = {"MAX_LOG_RECORDS": 100 if seed % 5 == 4 else 5, "CHECKPOINT_BYTES": 256 << 10}
     try:
-        with mock.patch.multiple(writer, **limits):
+        with mock.patch.multiple(space_upkeep, **limits):
             return simulate(root, rng, script, has_witness=seed % 2 == 1)
     except Exception as error:
         error.add_note(f"node simulation, seed {seed}")

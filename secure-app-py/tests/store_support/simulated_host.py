@@ -35,7 +35,9 @@ from testkit.sim.streams import Server, StreamLoop
 from testkit.sim.virtual_loop import current_process
 
 THREADED_MODULES = [
-    f"storage.{name}" for name in ("audit_files", "audit_worker", "backlog", "keyring", "writer")
+    f"storage.{name}"
+    for name in ("audit_files", "audit_worker", "backlog", "keyring", "writer", "writer_thread")
+    if f"secure_store.storage.{name}" in sys.modules  # Release 0.4.0 has no `writer_thread`.
 ]
 
 

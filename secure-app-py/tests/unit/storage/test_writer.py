@@ -32,7 +32,7 @@ from secure_store.core.effects import AppendLog, DurableState, SaveState
 from secure_store.core.kv import apply
 from secure_store.core.records import Record
 from secure_store.core.tokens import TokenSet
-from secure_store.storage import backlog, writer
+from secure_store.storage import backlog, commit_scheduler, writer, writer_thread
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.reencryption import ReencryptionJob
@@ -93,7 +93,7 @@ def put(key: str, version: int, value: bytes = b"1") -> PutValue:
 
 
 async def test_small_write_is_committed_inline_in_next_iteration(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 60.0)
     harness = WriterHarness(tmp_path)
     harness.append(put("a", 1))
     harness.append(put("b", 1))
@@ -106,8 +106,8 @@ async def test_small_write_is_committed_inline_in_next_iteration(tmp_path, monke
 
 
 async def test_order_is_kept_when_loop_and_thread_alternate(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
-    monkeypatch.setattr(writer, "MAX_INLINE_BYTES", 1_000)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 60.0)
+    monkeypatch.setattr(commit_scheduler, "MAX_INLINE_BYTES", 1_000)
     harness = WriterHarness(tmp_path)
     rng = random.Random(3)
     for round_number in range(60):
@@ -132,8 +132,8 @@ async def test_order_is_kept_when_loop_and_thread_alternate(tmp_path, monkeypatc
 
 
 async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 0.0)
-    monkeypatch.setattr(writer, "THREAD_COMMITS_AFTER_SLOW", 3)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 0.0)
+    monkeypatch.setattr(commit_scheduler, "THREAD_COMMITS_AFTER_SLOW", 3)
     harness = WriterHarness(tmp_path)
     for version in range(1, 6):
         harness.append(put("a", version))
@@ -145,8 +145,8 @@ async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch)
 
 async def start_busy_writer(path: Path, monkeypatch: pytest.MonkeyPatch) -> WriterHarness:
     """Return a writer that has committed one record, and that leaves busy syncs to its thread."""
-    monkeypatch.setattr(writer, "FAST_COMMIT_S", 0.0)
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
+    monkeypatch.setattr(commit_scheduler, "FAST_COMMIT_S", 0.0)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 60.0)
     harness = WriterHarness(path)
     harness.append(put("first", 1))
     await harness.wait_until(lambda: harness.committed_ops() == [1])
@@ -202,7 +202,7 @@ async def test_failed_sync_in_thread_is_retried_only_if_disk_is_full(
 
 
 async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 60.0)
     harness = WriterHarness(tmp_path)
     original_commit = harness.database.commit
 
@@ -226,7 +226,7 @@ async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> 
 
 async def test_writes_resume_after_disk_full(tmp_path, monkeypatch) -> None:
     """Provoke SQLite's real disk-full error by limiting the page count."""
-    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.001)
+    monkeypatch.setattr(writer_thread, "DISK_FULL_RETRY_S", 0.001)
     monkeypatch.setattr(backlog, "MAX_DELAY_S", 0.0)
     harness = WriterHarness(tmp_path)
     is_full, begin = False, harness.database.begin
@@ -263,7 +263,7 @@ async def test_writes_resume_after_disk_full(tmp_path, monkeypatch) -> None:
 
 
 async def test_reencryption_retries_after_disk_full(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.001)
+    monkeypatch.setattr(writer_thread, "DISK_FULL_RETRY_S", 0.001)
     make_database(tmp_path)[0].close()
     harness = WriterHarness(tmp_path)
     commit, has_space = harness.database.commit, itertools.cycle((False, True))
@@ -284,8 +284,8 @@ async def test_reencryption_retries_after_disk_full(tmp_path, monkeypatch) -> No
 
 
 async def test_background_job_has_exclusive_database_access(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 60.0)
-    monkeypatch.setattr(writer, "JOB_PAUSE_S", 0.0)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 60.0)
+    monkeypatch.setattr(writer_thread, "JOB_PAUSE_S", 0.0)
     harness = WriterHarness(tmp_path)
     thread_names: list[str] = []
     steps = iter(range(20))
@@ -316,7 +316,7 @@ async def test_background_job_has_exclusive_database_access(tmp_path, monkeypatc
 async def test_decided_records_are_applied_in_batches_without_fsync(
     tmp_path, monkeypatch, slow
 ) -> None:
-    monkeypatch.setattr(writer, "SLOW_COMMIT_S", 0.0 if slow else 60.0)
+    monkeypatch.setattr(commit_scheduler, "SLOW_COMMIT_S", 0.0 if slow else 60.0)
     monkeypatch.setattr(backlog, "MAX_DELAY_S", 0.05)
     monkeypatch.setattr(backlog, "BATCH_RECORDS", 10)
     harness = WriterHarness(tmp_path)
