@@ -261,7 +261,10 @@ class _Server:
             tokens=self._tokens,
             lifecycle=self._lifecycle,
         )
-        proxy, forwarder = PeerProxy(node.peer_urls, self._client_ssl), Forwarder(self._client_ssl)
+        proxy, forwarder = (
+            PeerProxy(node.monitor.peer_urls, self._client_ssl),
+            Forwarder(self._client_ssl),
+        )
         joins = JoinListener(config, partial(node.admission.admit, may_add=self._trusts_peers))
         peer_routes = self._serve_peers({LINK_PATH: links.accept, JOIN_PATH: joins.accept})
         self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder, peer_routes))
@@ -296,7 +299,7 @@ class _Server:
         return exit_code
 
     async def _wait_for_end(self, node: LockNode) -> int | None:
-        health_log = HealthLog(node.not_ready_reason, node.warnings)
+        health_log = HealthLog(node.monitor.not_ready_reason, node.monitor.warnings)
         stop_task = asyncio.ensure_future(self._stop_event.wait())
         await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
         stop_task.cancel()
@@ -334,17 +337,17 @@ class _Server:
         max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
         nat = config.nat(config.public_http_addr)
         service_routes = (
-            *routes(node, max_waiting, proxy, forwarder, nat),
+            *routes(node.service, max_waiting, proxy, forwarder, nat),
             proxy.route(
-                config.node_id, f"{config.scheme}://{config.public_http_addr}", node.status
+                config.node_id, f"{config.scheme}://{config.public_http_addr}", node.monitor.status
             ),
         )
         if node.raft_observer is not None:
             service_routes += (
-                raft_route(node.raft_observer, config.node_id, node.peer_urls, proxy),
+                raft_route(node.raft_observer, config.node_id, node.monitor.peer_urls, proxy),
             )
         client_routes = health.with_common_routes(
-            node,
+            node.monitor,
             events,
             StaticFiles("lock_manager.dashboard"),
             service_routes,
@@ -353,7 +356,7 @@ class _Server:
             status_types=(NodeStatus,),
             metrics_types=(NodeMetrics,),
             warnings=config.token_warnings(config.http_addr),
-            current_warnings=node.warnings,
+            current_warnings=node.monitor.warnings,
             common_metrics=self._common_metrics,
         )
         return Api(

@@ -60,7 +60,9 @@ async def until_all_vote(service: SimulatedService) -> None:
     def is_voting(machine: Machine) -> bool:
         node = service.cluster.nodes[machine]
         is_current = service.cluster.processes[machine] is machine.process
-        return is_current and not node.hello.is_catching_up and node.not_ready_reason() is None
+        return (
+            is_current and not node.hello.is_catching_up and node.monitor.not_ready_reason() is None
+        )
 
     await time_until(service, lambda: all(map(is_voting, service.machines)))
 

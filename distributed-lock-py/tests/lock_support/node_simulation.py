@@ -336,7 +336,7 @@ class NodeSimulation:
             await asyncio.sleep(rng.uniform(0, 0.5))
             await step()
             for node in cluster.nodes.values():
-                lock_invariants.check(node.state_and_time()[0], allow_overdue=True)
+                lock_invariants.check(node.service.state_and_time()[0], allow_overdue=True)
         self.is_ending = True
         async with asyncio.timeout(2 * WAIT_LIMIT_S):
             await asyncio.gather(*applications)

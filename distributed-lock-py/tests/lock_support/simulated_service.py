@@ -47,7 +47,7 @@ class SimulatedService:
         return None
 
     def _status(self, machine: Machine) -> dict[str, Any]:
-        return self.cluster.nodes[machine].status()
+        return self.cluster.nodes[machine].monitor.status()
 
     async def wait_for_leader(self) -> Machine:
         """Return the leader, once it has committed a read and all running nodes know it."""
@@ -59,7 +59,7 @@ class SimulatedService:
     @property
     def state(self) -> LockMachine:
         """The state machine of the node that has applied the most entries."""
-        states = (node.state_and_time()[0] for node in self.cluster.nodes.values())
+        states = (node.service.state_and_time()[0] for node in self.cluster.nodes.values())
         return max(states, key=lambda state: state.applied_index)
 
     def holders(self, name: str) -> list[str]:
@@ -77,7 +77,7 @@ class SimulatedService:
         assert leader.process is not None
         reply = self.loop.create_future()
         reply.add_done_callback(asyncio.Future.exception)  # The leader may fail.
-        leader.process.context.copy().run(self.cluster.nodes[leader].submit, command, reply)
+        leader.process.context.copy().run(self.cluster.nodes[leader].service.submit, command, reply)
 
     def force_release(self, name: str) -> None:
         """Release a lock as an operator would."""

@@ -73,11 +73,11 @@ async def test_one_bad_disk_costs_at_most_three_seconds(
         else:
             assert (status, "disk" in reason) == (200 if fault == "full" else 503, True)
             assert f"disk that holds {victim.directory}" in caplog.text
-            metrics = service.cluster.nodes[victim].metrics_json()
+            metrics = service.cluster.nodes[victim].monitor.metrics_json()
             assert metrics["disk_full" if fault == "full" else "disk_slow"] == 1
         mend_disk(victim)
     assert max(waits_s) < MAX_WAIT_S
-    await time_until(service, lambda: not service.cluster.nodes[victim].warnings(), 12)
+    await time_until(service, lambda: not service.cluster.nodes[victim].monitor.warnings(), 12)
     await until_all_vote(service)
     assert service.term == term + (role == "leader")
     # The disk monitor reports the cause once, and the health log reports the outage once.
@@ -122,7 +122,7 @@ async def test_full_leader_hands_over_to_the_only_node_with_space(service):
     leader, (full, spacious), term = service.leader, followers(service), service.term
     for machine in (full, leader):
         machine.fill_disk()
-        await time_until(service, service.cluster.nodes[machine].warnings)
+        await time_until(service, service.cluster.nodes[machine].monitor.warnings)
     await asyncio.sleep(0.2)
     assert (service.leader, service.term) == (spacious, term + 1)
 
@@ -155,6 +155,6 @@ async def test_releases_free_disks_that_the_service_has_filled(service, monkeypa
     for number in range(client_count if releases_most else client_count // 2):
         await cluster.call("/release_all", {"client_id": f"client {number}"})
     nodes = cluster.nodes.values()
-    await time_until(service, lambda: not any(node.warnings() for node in nodes), 15)
+    await time_until(service, lambda: not any(node.monitor.warnings() for node in nodes), 15)
     assert await acquire(client_count)
     assert service.term <= term + 1

@@ -26,7 +26,7 @@ from lock_manager.client import (
     Unavailable,
 )
 from lock_manager.core.locks.commands import Acquire, Release, Withdraw
-from lock_manager.node.node import LockNode
+from lock_manager.node.service import NodeService
 from lock_support.simulated_cluster import HTTP_PORT
 from lock_support.simulated_service import Balancer, SimulatedService, simulate_service
 from testkit.sim.virtual_loop import current_process
@@ -169,13 +169,13 @@ def test_canceled_task_passes_lock_to_next_task() -> None:
 
 def test_delayed_release_does_not_affect_newer_hold(monkeypatch) -> None:
     received = []
-    submit = LockNode.submit
+    submit = NodeService.submit
 
     def record(node, command, listener):
         received.append(command)
         return submit(node, command, listener)
 
-    monkeypatch.setattr(LockNode, "submit", record)
+    monkeypatch.setattr(NodeService, "submit", record)
 
     async def main(service: SimulatedService) -> None:
         loop = service.loop
@@ -216,7 +216,7 @@ def test_canceled_acquire_leaves_no_waiter() -> None:
 
 def test_delayed_acquire_has_no_effect_after_abort(monkeypatch) -> None:
     delayed = []
-    submit = LockNode.submit
+    submit = NodeService.submit
 
     def delay_acquire(node, command, listener):
         if isinstance(command, Acquire):
@@ -225,7 +225,7 @@ def test_delayed_acquire_has_no_effect_after_abort(monkeypatch) -> None:
         return submit(node, command, listener)
 
     async def main(service: SimulatedService) -> None:
-        monkeypatch.setattr(LockNode, "submit", delay_acquire)
+        monkeypatch.setattr(NodeService, "submit", delay_acquire)
         async with LockClient(service.urls) as client:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.5):
@@ -311,7 +311,7 @@ def test_cycle_among_the_tasks_of_one_client_has_one_victim() -> None:
 
 
 def test_one_request_withdraws_each_wait(monkeypatch) -> None:
-    received, submit = [], LockNode.submit
+    received, submit = [], NodeService.submit
 
     def record(node, command, listener):
         request = submit(node, command, listener)
@@ -324,7 +324,7 @@ def test_one_request_withdraws_each_wait(monkeypatch) -> None:
                 asyncio.create_task(use_lock(client, "a", lock_type="shared")) for _ in range(50)
             ]
             await asyncio.sleep(2.5)
-            monkeypatch.setattr(LockNode, "submit", record)
+            monkeypatch.setattr(NodeService, "submit", record)
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)

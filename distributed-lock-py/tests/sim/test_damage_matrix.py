@@ -173,7 +173,7 @@ async def test_scan_repairs_a_running_node(service, name, damage, role, is_busy)
         await ledger.acquire(15)
     await scan(service, victim)
     await scan(service, victim)
-    if node.metrics_json()["disk_damage_found"]:
+    if node.monitor.metrics_json()["disk_damage_found"]:
         status, warning = await readiness(service, victim)
         assert (status, "has been rewritten" in warning) == (200, True)
     else:
@@ -190,5 +190,5 @@ async def test_scan_repairs_a_running_node(service, name, damage, role, is_busy)
 async def scan(service: SimulatedService, machine: Machine) -> None:
     """Wait until the node has completed another pass of its scan."""
     node = service.cluster.nodes[machine]
-    pass_count = node.metrics_json()["disk_scans"]
-    await time_until(service, lambda: node.metrics_json()["disk_scans"] > pass_count, 10)
+    pass_count = node.monitor.metrics_json()["disk_scans"]
+    await time_until(service, lambda: node.monitor.metrics_json()["disk_scans"] > pass_count, 10)

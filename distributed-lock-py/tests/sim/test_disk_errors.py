@@ -20,7 +20,7 @@ pytestmark = pytest.mark.sim
 
 
 def read_metric(service, name: str) -> int:
-    return service.cluster.nodes[service.machines[0]].metrics_json()[name]
+    return service.cluster.nodes[service.machines[0]].monitor.metrics_json()[name]
 
 
 @pytest.fixture

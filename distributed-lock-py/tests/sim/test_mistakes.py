@@ -218,7 +218,10 @@ async def test_doctor_salvages_all_intact_entries_of_a_single_node(service):
     await ledger.acquire(5)
     assert doctor(machine).exit_code == 2
     machine.kill()
-    files, cluster_id = contents(machine), cluster.nodes[machine].status()["directory"].cluster_id
+    files, cluster_id = (
+        contents(machine),
+        cluster.nodes[machine].monitor.status()["directory"].cluster_id,
+    )
     result = doctor(machine)
     assert (result.exit_code, cluster_id in result.output, contents(machine)) == (0, True, files)
     damage_entry(machine, "lock-1")

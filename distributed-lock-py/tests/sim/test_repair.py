@@ -37,7 +37,7 @@ def damage_store(service: SimulatedService, machine: Machine) -> None:
 
 
 def is_learner(service: SimulatedService, machine: Machine, view: Machine) -> bool:
-    peers = service.cluster.nodes[view].status()["peers"]
+    peers = service.cluster.nodes[view].monitor.status()["peers"]
     return any(peer["id"] == machine.name and not peer["voter"] for peer in peers)
 
 
@@ -73,7 +73,7 @@ async def test_empty_node_and_lagging_node_do_not_form_a_majority(service):
     await assert_unavailable(service)
     status, reason = await readiness(service, empty)
     assert (status, "waiting for the leader" in reason) == (503, True)
-    assert service.cluster.nodes[empty].metrics_json()["repairing"] == 1
+    assert service.cluster.nodes[empty].monitor.metrics_json()["repairing"] == 1
     leader.start()
     await until_all_vote(service)
     await ledger.check()

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from lock_manager.core.locks.commands import Acquire, LockRequest, Release
-from lock_manager.node.node import QUEUED_ACQUIRE_DELAY_S
+from lock_manager.node.flush_scheduler import QUEUED_ACQUIRE_DELAY_S
 from lock_support.simulated_service import SimulatedService, simulate_service
 
 pytestmark = pytest.mark.sim

@@ -27,30 +27,17 @@ from msgspec.structs import replace
 
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.raft_view import RaftObserver
-from lock_manager.api.responses import awaiting_restore_error, restore_in_progress_error
-from lock_manager.api.service import Listener
 from lock_manager.config import Config
-from lock_manager.core.cluster_clock import ClusterClock
-from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
-    COMMAND_RULES,
     DATA_LOSS_COMMANDS,
-    RULES_VERSION,
-    SESSION_RULES,
-    Acquire,
     Batch,
-    CallerAcquire,
     Command,
-    EnableSessions,
-    ForceRelease,
     LeaderStarted,
     RaiseTokens,
-    Restore,
     decode_batch,
     encode_batch,
     highest_token_floor,
 )
-from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.peer_registry import Hello, PeerRegistry
 from lock_manager.core.raft import (
     Accepted,
@@ -73,25 +60,24 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
-from lock_manager.node.address_check import unlisted_member_warnings
 from lock_manager.node.admin import TRANSFER_TIMEOUT_S, AdminOperations
 from lock_manager.node.admission import Admission
+from lock_manager.node.applied_state import AppliedState
+from lock_manager.node.compaction import LogCompactor
 from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.disk_monitor import DiskMonitor
-from lock_manager.node.early_snapshots import EarlySnapshotPacer
+from lock_manager.node.flush_scheduler import FlushScheduler
 from lock_manager.node.handshake import build_hello, member_from_hello
 from lock_manager.node.log_monitor import LogMonitor
 from lock_manager.node.member_addresses import MemberDirectory
-from lock_manager.node.pending import PendingRequest, Proposals, ProposedBatch
-from lock_manager.node.reads import PendingReads
+from lock_manager.node.pending import PendingRequest, ProposedBatch
 from lock_manager.node.repair import RepairPhase, RepairProgress
 from lock_manager.node.reporting import Reporter
-from lock_manager.node.status import no_leader_reason, peer_status, raft_status
+from lock_manager.node.service import NodeService
+from lock_manager.node.status import NodeMonitor, explain_no_leader, no_leader_reason
 from lock_manager.node.timer_trace import TRACE_INTERVAL_S, TimerTrace
 from lock_manager.node.upgrade_gate import UpgradeGate
-from lock_manager.node.watches import Watches
 from lock_manager.storage import Store, StoreFailedError
-from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
@@ -105,8 +91,6 @@ log = logging.getLogger(__name__)
 # The limit on batches that are proposed but not applied. Allowing several lets the leader prepare
 # the next batch while the previous one is being written.
 MAX_BATCHES_IN_FLIGHT = 4
-# How long an acquire that will queue behind other waiters may wait to share a commit.
-QUEUED_ACQUIRE_DELAY_S = 0.005
 # A follower that commits do not need receives entries at most once in this time.
 SPARE_INTERVAL_MS = 25
 # While any deadline is pending, an idle leader appends the cluster time to the log at this interval
@@ -121,13 +105,15 @@ HEALTH_CHECK_INTERVAL_S = 0.1
 # How long a node that was repaired in this run waits to be added again after its removal.
 REMOVAL_GRACE_S = 60.0
 REMOVED_REASON = "this node was removed from the cluster"
-LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
-# After a snapshot, one tenth of the interval's entries is kept for followers that lag slightly.
-RETAINED_ENTRIES_DIVISOR = 10
 
 
 class LockNode:
-    """One member of the cluster. All its methods run on one event loop."""
+    """One member of the cluster. All its methods run on one event loop.
+
+    Attributes:
+        service: The interface for the HTTP handlers, which holds the pending requests.
+        monitor: The source of the node's status, metrics and readiness.
+    """
 
     def __init__(
         self,
@@ -166,23 +152,13 @@ class LockNode:
             raft_config = replace(raft_config, reset_campaign_ms=None, spare_interval_ms=0)
         jitter = random.Random()  # noqa: S311 - election timeouts are not security sensitive
         self._core = RaftCore(raft_config, store.restored, jitter.randrange, self._now_ms())
-        self._machine = LockMachine()
-        self._applied_index = 0
+        self._state = AppliedState(self._core, self._now_ms)
         self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
-        self._clock = ClusterClock()
-        self._proposals = Proposals()
-        self._batching = BatchGate(self._loop, lambda: self._proposals.unproposed_count, self._wake)
-        self._reads = PendingReads()
-        self._watches = Watches()
         self._started_term = 0  # The last term in which this node was the leader.
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
-        self._snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
-        self._flush_scheduled = False
-        # Set while the inbox waits for QUEUED_ACQUIRE_DELAY_S. Any scheduled flush ends that wait.
-        self._delayed_wake: asyncio.TimerHandle | None = None
+        self._flushes = FlushScheduler(self._loop, lambda: self._flush(is_scheduled=True))
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
-        self._stopping = False
         self._disk = DiskMonitor(
             self._core,
             store,
@@ -196,8 +172,15 @@ class LockNode:
             has_lost_data=store.replaces_damaged_store or directory.has_lost_data(),
             is_disk_full=lambda: self._disk.is_full,
         )
-        self._early_snapshots = EarlySnapshotPacer()
-        self._snapshot_interval = config.snapshot_entries  # Fewer entries if they were large.
+        self._compactor = LogCompactor(
+            self._core,
+            self._state,
+            self._disk,
+            self._flushes,
+            metrics,
+            snapshot_entries=config.snapshot_entries,
+        )
+        self._snapshots = self._compactor.snapshots
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
@@ -210,19 +193,46 @@ class LockNode:
             max_silence_ms=config.election_timeout_ms,
             on_unusable=partial(self.halt, code=None),
         )
-        self._upgrade_gate = UpgradeGate(self.registry, lambda: self._machine)
+        self._upgrade_gate = UpgradeGate(self.registry, lambda: self._state.machine)
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.admin = AdminOperations(
             self._core,
             self._directory,
             self._now_ms,
-            self._wake,
-            self._no_leader_reason,
+            self._flushes.wake,
+            lambda: explain_no_leader(self._core, self._directory, self.links, self._disk),
             lambda: self.links.connected if self.links is not None else frozenset(),
             max_silence_ms=config.election_timeout_ms,
             upgrade_gate=self._upgrade_gate,
-            last_token=lambda: self._machine.table.last_token,
+            last_token=lambda: self._state.machine.table.last_token,
             highest_known_token=self._highest_known_token,
+        )
+        self.service = NodeService(
+            self._core,
+            self._state,
+            self._flushes,
+            admin=self.admin,
+            disk=self._disk,
+            snapshots=self._snapshots,
+            upgrade_gate=self._upgrade_gate,
+            await_restore=config.await_restore,
+        )
+        self._proposals = self.service.proposals
+        self._batching = BatchGate(
+            self._loop, lambda: self._proposals.unproposed_count, self._flushes.wake
+        )
+        self.monitor = NodeMonitor(
+            config,
+            self._core,
+            self._state,
+            service=self.service,
+            snapshots=self._snapshots,
+            store=store,
+            disk=self._disk,
+            repair=self._repair,
+            lifecycle=lifecycle,
+            directory=self._directory,
+            metrics=metrics,
         )
         self.admission = Admission(self._core, self._directory, self.admin)
         self.raft_observer = (
@@ -235,25 +245,41 @@ class LockNode:
 
     def start(self, links: PeerTransport) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
-        self.links = links
+        self.links = self.monitor.links = links
         self._store.start(
             self._on_persisted, self._on_store_failed, self._disk.set_full, self._current_image
         )
         self._apply_configuration(self._core.configuration)
         self._check_health()
-        self._wake()
+        self._flushes.wake()
         if self._config.classroom:
             reporter, heartbeat_ms = self._reporter, self._config.heartbeat_ms
             trace = TimerTrace(self._core, heartbeat_ms, reporter.name, reporter.explainer.step)
             self._trace_timers(trace)
 
+    async def stop(self) -> None:
+        """Transfer leadership and fail the remaining requests. The caller closes the store."""
+        if (
+            self._core.is_leader
+            and len(self._core.configuration.voters) > 1
+            and not self.service.is_stopping
+        ):
+            try:
+                async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+                    await self._log_transfer(partial(self.admin.transfer, None))
+            except TimeoutError:
+                log.warning("could not transfer leadership within %s s", TRANSFER_TIMEOUT_S)
+        self.service.stop()
+        if self._timer is not None:
+            self._timer.cancel()
+
     def _trace_timers(self, trace: TimerTrace) -> None:
         """Log the state of the Raft timers periodically, in classroom mode."""
-        if not self._stopping:
+        if not self.service.is_stopping:
             trace.poll(self._now_ms())
             # Cluster time advances by at most MAX_STEP_MS per flush. Classroom heartbeats are
             # further apart than that, so extra flushes are needed to keep it from falling behind.
-            self._wake()
+            self._flushes.wake()
             self._loop.call_later(TRACE_INTERVAL_S, self._trace_timers, trace)
 
     # Events
@@ -290,7 +316,7 @@ class LockNode:
                     "it no longer votes" if was_voter else "it now receives the data as a learner"
                 )
                 log.warning("repairing %s, which has lost its data: %s", hello.node_id, step)
-                self._wake()
+                self._flushes.wake()
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         """Handle a batch of messages from the peer at `position`."""
@@ -322,7 +348,7 @@ class LockNode:
     def on_link_broken(self, position: int) -> None:
         """Handle a broken connection to or from the peer at `position`."""
         self._core.peer_disconnected(position, self._now_ms())
-        self._wake()
+        self._flushes.wake()
 
     def _on_persisted(self, seq: int) -> None:
         if self._store.latency.was_noticeable:
@@ -341,7 +367,7 @@ class LockNode:
 
     def _check_health(self) -> None:
         """Periodically react to the state of the disk, and follow the progress of a repair."""
-        if self._stopping or self.links is None:
+        if self.service.is_stopping or self.links is None:
             return
         self._loop.call_later(HEALTH_CHECK_INTERVAL_S, self._check_health)
         now_s = self._loop.time()
@@ -356,7 +382,7 @@ class LockNode:
         elif (successor := self._repair.choose_successor(unreachable, now_s)) is not None:
             self._start_transfer(successor, "a member has missed this node's repair")
         if self._disk.is_full:
-            self._snapshot_if_needed()
+            self._compactor.snapshot_if_needed()
         self._set_timer()
 
     def _start_transfer(self, successor: int, reason: str) -> None:
@@ -379,7 +405,7 @@ class LockNode:
         elif self._core.is_leader and self._next_deadline_s() > self._loop.time():
             self._set_timer()  # The commit that the timer was watching has completed.
             return
-        self._wake()
+        self._flushes.wake()
 
     def halt(self, reason: str, code: int | None = 1) -> None:
         """Stop participating in the cluster, and make the server exit with `code`.
@@ -388,34 +414,15 @@ class LockNode:
         """
         if not self.halted.done():
             self._snapshots.stop_writing()
-            self._stop_serving()
+            self.service.stop()
             self.halted.set_result((code, reason))
 
-    def _stop_serving(self) -> None:
-        """Fail all pending requests and stop accepting new ones."""
-        self._stopping = True
-        self._fail_leader_requests()
-        self._proposals.reject_unproposed(self.admin.not_leader_error())
-
     # Flushing
-
-    def _wake(self) -> None:
-        """Schedule a flush, unless one is already scheduled."""
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._loop.call_soon(self._on_wake)
-
-    def _on_wake(self) -> None:
-        self._flush_scheduled = False
-        if self._delayed_wake is not None:
-            self._delayed_wake.cancel()
-            self._delayed_wake = None
-        self._flush(is_scheduled=True)
 
     def _flush(self, *, is_scheduled: bool = False) -> None:
         """Propose the waiting requests and carry out the core's effects.
 
-        Peer messages and completed writes call this directly instead of through `_wake`, because
+        Peer messages and completed writes call this directly instead of scheduling it, because
         they already arrive in batches. Clients are waiting for these flushes, so only a scheduled
         flush advances cluster time, starts reads and works through a backlog.
         """
@@ -427,9 +434,9 @@ class LockNode:
             if is_scheduled and (self._unapplied or self._snapshots.is_reading):
                 self._catch_up(deadline_s)
             is_new_leader = self._started_term != core.term and core.is_leader
-            if is_scheduled or is_new_leader or self._has_due_requests():
+            if is_scheduled or is_new_leader or self.service.has_due_requests():
                 self._propose()
-                self._reads.flush(core.read_index)
+                self.service.reads.flush(core.read_index)
             while core.has_effects:
                 self._carry_out(core.drain(), self.links, deadline_s)
             if is_scheduled and core.is_leader and not self._proposals.is_busy:
@@ -457,17 +464,14 @@ class LockNode:
             self._unapplied.extend(effects.committed)
             if effects.persist is None or self._core.is_leader:  # See FOLLOWER_APPLY_DELAY_S.
                 self._catch_up(deadline_s)
-            if self._has_due_requests():
+            if self.service.has_due_requests():
                 self._propose()
         if effects.reads_ready:
             for ready_read in effects.reads_ready:
-                self._reads.confirm(ready_read.read_id, ready_read.index)
-            self._reads.serve(self._applied_index)
+                self.service.reads.confirm(ready_read.read_id, ready_read.index)
+            self.service.reads.serve(self._state.index)
         for read_id in effects.reads_rejected:
-            self._reads.reject(read_id, self.admin.not_leader_error())
-
-    def _has_due_requests(self) -> bool:
-        return self._proposals.has_unproposed and self._delayed_wake is None
+            self.service.reads.reject(read_id, self.admin.not_leader_error())
 
     def _propose(self) -> None:
         """Propose the waiting requests, or an empty batch if a deadline is due."""
@@ -477,7 +481,7 @@ class LockNode:
             return
         if self._started_term != self._core.term:
             self._start_term()
-        cluster_ms = self._clock.observe(self._now_ms())
+        cluster_ms = self._state.clock.observe(self._now_ms())
         self._core.advance_stamp(cluster_ms)
         while self._proposals.has_unproposed and self._may_propose():
             requests = self._proposals.take_batch()
@@ -489,8 +493,8 @@ class LockNode:
 
     def _propose_empty_batch(self) -> None:
         self._propose()  # `LeaderStarted` must be the first command of a term.
-        self._propose_batch([], self._cluster_ms())
-        self._wake()
+        self._propose_batch([], self._state.cluster_ms())
+        self._flushes.wake()
 
     def _may_propose(self) -> bool:
         return (
@@ -505,11 +509,13 @@ class LockNode:
         log together with the new configuration.
         """
         self._started_term = self._core.term
-        self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
-        self._last_stamp_ms = self._clock.now_ms
+        self._state.clock.start_leading(
+            max(self._core.stamp_ms, self._state.machine.now_ms), self._now_ms()
+        )
+        self._last_stamp_ms = self._state.clock.now_ms
         self._proposals.put_back([PendingRequest(LeaderStarted(), None)])
         token_floor = max(self.admin.token_floor, self._log_monitor.token_floor())
-        if token_floor > self._machine.table.last_token:
+        if token_floor > self._state.machine.table.last_token:
             self._proposals.put_back([PendingRequest(RaiseTokens(token_floor), None)])
 
     def _empty_batch_due_ms(self) -> int | None:
@@ -519,12 +525,14 @@ class LockNode:
         """
         if self._proposals.batches_in_flight:
             return None
-        due_ms = self._machine.next_due_ms()
-        if due_ms is None and self._disk.is_full and len(self._machine.reply_cache):
+        due_ms = self._state.machine.next_due_ms()
+        if due_ms is None and self._disk.is_full and len(self._state.machine.reply_cache):
             due_ms = self._last_stamp_ms + STAMP_INTERVAL_MS  # Only a batch evicts old replies.
         if due_ms is None or self._core.is_transferring:
             return None
-        return max(min(due_ms, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
+        return max(
+            min(due_ms, self._last_stamp_ms + STAMP_INTERVAL_MS), self._state.machine.now_ms + 1
+        )
 
     def _propose_batch(self, requests: list[PendingRequest], cluster_ms: int) -> bool:
         """Propose the requests as one log entry, and return whether the core accepted it."""
@@ -550,19 +558,19 @@ class LockNode:
     # Applying
 
     def _apply(self, entry: LogEntry) -> None:
-        if entry.index != self._applied_index + 1:
+        if entry.index != self._state.index + 1:
             raise InvariantViolation(
-                f"entry {entry.index} was about to be applied after entry {self._applied_index}"
+                f"entry {entry.index} was about to be applied after entry {self._state.index}"
             )
-        self._applied_index = entry.index
+        self._state.index = entry.index
         proposed = self._proposals.take_proposed(entry.index, entry.term)
         self.admin.on_applied(entry)
         if entry.kind is not EntryKind.COMMAND:
-            self._machine.applied_index = entry.index
+            self._state.machine.applied_index = entry.index
             return
-        self._early_snapshots.log_bytes += len(entry.payload)
+        self._compactor.pacer.log_bytes += len(entry.payload)
         batch = proposed.batch if proposed is not None else decode_batch(entry.payload)
-        outcomes = self._machine.apply(entry.index, batch)
+        outcomes = self._state.machine.apply(entry.index, batch)
         follow_up: list[Command] = []
         if proposed is not None:
             commit_ms = (perf_counter() - proposed.proposed_at_s) * 1000
@@ -574,9 +582,9 @@ class LockNode:
             for command in follow_up:
                 self._proposals.submit(command, None)
         # After a restart, the clock catches up from the timestamps in the log.
-        self._clock.advance_to(self._machine.now_ms)
-        if self._watches.changed_locks:
-            self._watches.publish(self._machine)
+        self._state.clock.advance_to(self._state.machine.now_ms)
+        if self.service.watches.changed_locks:
+            self.service.watches.publish(self._state.machine)
         self._reporter.on_applied(batch, outcomes)
 
     async def _highest_known_token(self) -> int:
@@ -589,15 +597,13 @@ class LockNode:
             await asyncio.sleep(CATCH_UP_BUDGET_S)
         entries = (*self._unapplied, *self._core.undelivered_entries())
         payloads = (entry.payload for entry in entries if entry.kind is EntryKind.COMMAND)
-        return max(self._machine.table.last_token, highest_token_floor(payloads))
-
-    # Snapshots
+        return max(self._state.machine.table.last_token, highest_token_floor(payloads))
 
     def _restore(self, index: int, data: bytes) -> None:
         """Start restoring a snapshot. The current machine stays in place until that is done."""
         self._snapshots.start_reading(index, data)
         self._unapplied.clear()
-        self._wake()
+        self._flushes.wake()
 
     def _catch_up(self, deadline_s: float) -> None:
         """Apply committed entries or continue restoring a snapshot, until `deadline_s`.
@@ -611,40 +617,14 @@ class LockNode:
             if not self._snapshots.is_reading:
                 self._apply(self._unapplied.popleft())
             elif (restored := self._snapshots.read_step()) is not None:
-                self._snapshots.dispose(self._machine)
-                self._applied_index, self._machine = restored
-                self._clock.advance_to(self._machine.now_ms)
+                self._snapshots.dispose(self._state.machine)
+                self._state.index, self._state.machine = restored
+                self._state.clock.advance_to(self._state.machine.now_ms)
             if perf_counter() > deadline_s:
-                self._wake()
+                self._flushes.wake()
                 break
-        self._reads.serve(self._applied_index)
-        self._snapshot_if_needed()
-
-    def _snapshot_if_needed(self) -> None:
-        """Start a snapshot if enough entries or bytes have been applied since the last one.
-
-        On a full disk, one entry is enough, because only a snapshot frees the space of released
-        locks.
-        """
-        is_early = self._early_snapshots.is_log_large() or (
-            self._disk.is_full
-            and self._applied_index == self._core.commit_index
-            and self._early_snapshots.is_due(self._loop.time(), self._machine)
-        )
-        min_entries = 1 if is_early else self._config.snapshot_entries
-        entries_since_snapshot = self._applied_index - self._core.snapshot_index
-        if entries_since_snapshot >= min_entries and not self._snapshots.is_writing:
-            self._snapshot_interval = min(entries_since_snapshot, self._config.snapshot_entries)
-            self._early_snapshots.record_start(self._machine)
-            self._snapshots.start_writing(self._machine)
-
-    def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
-        keep_entries = self._snapshot_interval // RETAINED_ENTRIES_DIVISOR
-        self._core.snapshot_taken(index, data, 0 if self._disk.is_full else keep_entries)
-        self._early_snapshots.record_end(self._loop.time(), len(data))
-        self._metrics.snapshots += 1
-        log.info("snapshot at index %d, %d bytes", index, len(data))
-        self._wake()
+        self.service.reads.serve(self._state.index)
+        self._compactor.snapshot_if_needed()
 
     # Notifications
 
@@ -655,8 +635,8 @@ class LockNode:
                 self._record_members()
             case SteppedDown():
                 if not self._core.is_leader:
-                    self._clock.stop_leading()
-                self._fail_leader_requests()
+                    self._state.clock.stop_leading()
+                self.service.fail_leader_requests()
             case LeaderChanged(leader_id=int(), is_self=False):
                 self.admin.token_floor = 0  # Another leader exists, so any recovery here is over.
             case ConfigurationChanged(_, configuration):
@@ -686,12 +666,6 @@ class LockNode:
         if self._core.configuration.get(self._config.position) is None:
             self.halt(REMOVED_REASON, code=0)
 
-    def _fail_leader_requests(self) -> None:
-        self._proposals.on_leadership_lost()
-        self._reads.reject_all(self.admin.not_leader_error())
-        self._watches.fail_all(self.admin.not_leader_error())
-        self.admin.on_leadership_lost()
-
     def _apply_configuration(self, configuration: Configuration) -> None:
         self.registry.update_configuration(configuration)
         self._update_connections()
@@ -718,7 +692,7 @@ class LockNode:
         if self._core.is_leader:
             due_ms = self._empty_batch_due_ms()
             if due_ms is not None:
-                delay_s = max(0, due_ms - self._cluster_ms()) / 1000
+                delay_s = max(0, due_ms - self._state.cluster_ms()) / 1000
                 deadline_s = min(deadline_s, self._loop.time() + delay_s)
         elif self._unapplied:
             deadline_s = min(deadline_s, self._loop.time() + FOLLOWER_APPLY_DELAY_S)
@@ -736,215 +710,3 @@ class LockNode:
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
-
-    # The interface used by the HTTP API
-
-    @property
-    def _awaits_restore(self) -> bool:
-        """Whether clients are rejected because this cluster has no fencing tokens to continue."""
-        return self._config.await_restore and not self._machine.table.last_token
-
-    def submit(self, command: Command, listener: Listener) -> PendingRequest:
-        """Start committing a command. See `LockService.submit`."""
-        if self._stopping or not self._core.is_leader:
-            raise self.admin.not_leader_error()
-        if self._disk.rejects_new_locks and isinstance(command, Acquire | Restore):
-            raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
-        if self._awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
-            raise awaiting_restore_error()
-        if self._machine.required_rules < RULES_VERSION:
-            command = self._pass_upgrade_gate(command)
-        if isinstance(command, ForceRelease):
-            log.warning(
-                "an operator is force-releasing lock %r (client %r): %s",
-                command.lock_name,
-                command.client_id or "*",
-                command.reason,
-            )
-        is_batch_due = self._has_due_requests()
-        request = self._proposals.submit(command, listener)
-        if is_batch_due or not self._machine.would_queue_behind_waiters(command):
-            self._wake()
-        elif self._delayed_wake is None:
-            self._delayed_wake = self._loop.call_later(QUEUED_ACQUIRE_DELAY_S, self._wake)
-        return request
-
-    def _pass_upgrade_gate(self, command: Command) -> Command:
-        """Return the command in a form that all members support, or raise `ApiError` (409)."""
-        if type(command) is CallerAcquire and not self._upgrade_gate.allows(
-            COMMAND_RULES[CallerAcquire]
-        ):
-            command = command.without_holding()
-        if (rules := COMMAND_RULES.get(type(command))) is not None:
-            self._upgrade_gate.check_members(rules)
-            self._upgrade_gate.exclude_peers_below(rules)
-        if self._machine.needs_sessions_enabled(command) and self._upgrade_gate.allows(
-            SESSION_RULES
-        ):
-            self._upgrade_gate.exclude_peers_below(SESSION_RULES)
-            self._proposals.submit(EnableSessions(), None)  # Repeating it has no effect.
-        return command
-
-    def abandon(self, request: PendingRequest) -> None:
-        """Cancel a request whose client has disconnected."""
-        for follow_up in self._proposals.abandon(request):
-            self._proposals.submit(follow_up, None)
-        self._wake()
-
-    def confirm_read(self, *, allow_empty: bool = False) -> asyncio.Future[None]:
-        """Return a future that completes once a linearizable read can be served."""
-        if not self._core.is_leader:
-            raise self.admin.not_leader_error()
-        if self._machine.partial_backup_id:
-            raise restore_in_progress_error()
-        if self._awaits_restore and not allow_empty:
-            raise awaiting_restore_error()
-        self._wake()
-        return self._reads.add(self._loop)
-
-    async def wait_for_holders(self, lock_name: str, version: str) -> views.HoldersView:
-        """Wait until a lock's holders differ from `version`. See `LockService`."""
-        view = views.holders_view(self._machine, lock_name, self._cluster_ms())
-        if view.version != version:
-            return view
-        if self._stopping or not self._core.is_leader:
-            raise self.admin.not_leader_error()
-        future: asyncio.Future[views.HoldersView] = self._loop.create_future()
-        self._watches.add(self._machine, lock_name, version, future)
-        try:
-            return await future
-        finally:
-            self._watches.discard(lock_name, future)
-
-    async def capture_snapshot(self) -> bytes:
-        """Return a snapshot that includes all applied entries. See `LockService`."""
-        if self._machine.partial_backup_id:
-            raise restore_in_progress_error()
-        try:
-            return await self._snapshots.capture(self._machine)
-        except SnapshotAbandonedError:
-            raise self.admin.not_leader_error() from None
-
-    def lock_view(self, lock_name: str) -> views.LockView:
-        """Return a view of one lock."""
-        return views.lock_view(self._machine, lock_name, self._cluster_ms())
-
-    def is_large_lock(self, lock_name: str) -> bool:
-        """Return whether a lock has so many clients that it must be encoded in steps."""
-        lock = self._machine.table.locks.get(lock_name)
-        if lock is None:
-            return False
-        holder_count = len(lock.holders) if isinstance(lock.holders, dict) else 1
-        return (
-            holder_count + len(lock.queue or ()) + len(lock.conversions or ()) > LARGE_LOCK_CLIENTS
-        )
-
-    def state_and_time(self) -> tuple[LockMachine, int]:
-        """Return the state machine, which must not be modified, and the cluster time."""
-        return self._machine, self._cluster_ms()
-
-    def validate(self, lock_name: str, fencing_token: int) -> bool:
-        """Return whether the token belongs to a current hold on the lock."""
-        return views.validate(self._machine, lock_name, fencing_token)
-
-    def status(self) -> dict[str, object]:
-        """Return the body of `GET /status`."""
-        leader_id, leader = self._leader_name_and_url()
-        connected = self.links.connected if self.links is not None else frozenset()
-        return {
-            **raft_status(self._core),
-            "id": self._config.node_id,
-            "leader_id": leader_id,
-            "leader": leader,
-            "applied_index": self._applied_index,
-            "cluster_time_ms": self._cluster_ms(),
-            "locks": len(self._machine.table.locks),
-            "waiters": len(self._machine.table.waiters),
-            "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
-            "classroom": self._config.classroom,
-            "directory": self._lifecycle.status(),
-            "repair": self._repair.describe(),
-            "disk_warnings": self._disk.warnings(),
-        }
-
-    def peer_urls(self) -> dict[str, str]:
-        """Return the URLs of the other members, by name."""
-        urls = {}
-        for member in self._directory.known_members(self._core.configuration):
-            if member.node_id != self._config.position:
-                name = self._directory.name(member.node_id) or f"node {member.node_id}"
-                urls[name] = f"{self._config.scheme}://{self._directory.http_addr(member)}"
-        return urls
-
-    def metrics_json(self) -> dict[str, object]:
-        """Return the metrics as a JSON object."""
-        return self._refresh_metrics().as_json()
-
-    def metrics_prometheus(self) -> bytes:
-        """Return the metrics in the Prometheus text format."""
-        return self._refresh_metrics().as_prometheus()
-
-    def _refresh_metrics(self) -> Metrics:
-        """Update the gauges and the peer counters, and return the metrics."""
-        metrics = self._metrics
-        metrics.is_leader = int(self._core.is_leader)
-        metrics.term = self._core.term
-        metrics.applied_index = self._applied_index
-        metrics.locks = len(self._machine.table.locks)
-        metrics.waiters = len(self._machine.table.waiters)
-        metrics.disk_slow = int(self._disk.is_slow)
-        metrics.disk_full = int(self._disk.is_full)
-        metrics.repairing = int(
-            self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting
-        )
-        metrics.disk_scans = self._store.scan_count
-        metrics.disk_damage_found = self._store.damage_count + self._store.replaces_damaged_store
-        if self.links is not None:
-            self.links.update_metrics(metrics)
-        return metrics
-
-    def not_ready_reason(self) -> str | None:
-        """Return the reason why the node is not ready, or `None` if it is ready."""
-        if self._stopping:
-            return "The node is stopping"
-        if reason := self._lifecycle.not_ready_reason or self._disk.not_ready_reason():
-            return reason
-        if self._snapshots.is_reading:
-            return "The node is reading a snapshot"
-        if self._machine.partial_backup_id:
-            return "A backup is only partly restored"
-        if self._core.leader_id is not None:
-            return "Waiting for restore" if self._awaits_restore else None
-        reason = self._no_leader_reason()
-        return f"No leader: {reason}" if reason else "No leader"
-
-    def warnings(self) -> list[str]:
-        """Return the current problems that `/readyz` lists as warnings."""
-        peer_warnings = self.links.peer_warnings() if self.links is not None else []
-        unlisted = unlisted_member_warnings(self._config, self._core.configuration)
-        return [*self._disk.warnings(), *peer_warnings, *unlisted]
-
-    async def stop(self) -> None:
-        """Transfer leadership and fail the remaining requests. The caller closes the store."""
-        if self._core.is_leader and len(self._core.configuration.voters) > 1 and not self._stopping:
-            try:
-                async with asyncio.timeout(TRANSFER_TIMEOUT_S):
-                    await self._log_transfer(partial(self.admin.transfer, None))
-            except TimeoutError:
-                log.warning("could not transfer leadership within %s s", TRANSFER_TIMEOUT_S)
-        self._stop_serving()
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _cluster_ms(self) -> int:
-        if self._core.is_leader:
-            return self._clock.observe(self._now_ms())
-        return max(self._core.stamp_ms, self._machine.now_ms)
-
-    def _no_leader_reason(self) -> str:
-        unreachable = self.links.unreachable if self.links is not None else {}
-        reason = no_leader_reason(self._core, self._directory, unreachable)
-        return reason or ("this node's disk is full" if self._disk.is_full else "")
-
-    def _leader_name_and_url(self) -> tuple[str | None, str | None]:
-        return self._directory.leader(self._core.configuration, self._core.leader_id)

@@ -1,12 +1,138 @@
-"""The Raft-related parts of `GET /status`."""
+"""A node's status, metrics and readiness, for the monitoring routes."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lock_manager.core.raft import Role
+from lock_manager.config import Config
+from lock_manager.core.raft import (
+    Role,
+)
 from lock_manager.core.raft.core import RaftCore
+from lock_manager.metrics import Metrics
+from lock_manager.node.address_check import unlisted_member_warnings
+from lock_manager.node.applied_state import AppliedState
+from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.member_addresses import MemberDirectory
+from lock_manager.node.repair import RepairPhase, RepairProgress
+from lock_manager.node.service import NodeService
+from lock_manager.storage import Store
+from lock_manager.storage.snapshots import SnapshotManager
+from lock_manager.transport.peers import PeerTransport
+from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+
+
+class NodeMonitor:
+    """An observer of a node's parts, which implements nodekit's `MonitoredNode`.
+
+    Attributes:
+        links: The connections to the peers, or `None` until the node has started.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        core: RaftCore,
+        state: AppliedState,
+        *,
+        service: NodeService,
+        snapshots: SnapshotManager,
+        store: Store,
+        disk: DiskMonitor,
+        repair: RepairProgress,
+        lifecycle: Lifecycle,
+        directory: MemberDirectory,
+        metrics: Metrics,
+    ) -> None:
+        self._config = config
+        self._core = core
+        self._state = state
+        self._service = service
+        self._snapshots = snapshots
+        self._store = store
+        self._disk = disk
+        self._repair = repair
+        self._lifecycle = lifecycle
+        self._directory = directory
+        self._metrics = metrics
+        self.links: PeerTransport | None = None
+
+    def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
+        leader_id, leader = self._directory.leader(self._core.configuration, self._core.leader_id)
+        connected = self.links.connected if self.links is not None else frozenset()
+        return {
+            **raft_status(self._core),
+            "id": self._config.node_id,
+            "leader_id": leader_id,
+            "leader": leader,
+            "applied_index": self._state.index,
+            "cluster_time_ms": self._state.cluster_ms(),
+            "locks": len(self._state.machine.table.locks),
+            "waiters": len(self._state.machine.table.waiters),
+            "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
+            "classroom": self._config.classroom,
+            "directory": self._lifecycle.status(),
+            "repair": self._repair.describe(),
+            "disk_warnings": self._disk.warnings(),
+        }
+
+    def peer_urls(self) -> dict[str, str]:
+        """Return the URLs of the other members, by name."""
+        urls = {}
+        for member in self._directory.known_members(self._core.configuration):
+            if member.node_id != self._config.position:
+                name = self._directory.name(member.node_id) or f"node {member.node_id}"
+                urls[name] = f"{self._config.scheme}://{self._directory.http_addr(member)}"
+        return urls
+
+    def metrics_json(self) -> dict[str, object]:
+        """Return the metrics as a JSON object."""
+        return self._refresh_metrics().as_json()
+
+    def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
+        return self._refresh_metrics().as_prometheus()
+
+    def _refresh_metrics(self) -> Metrics:
+        """Update the gauges and the peer counters, and return the metrics."""
+        metrics = self._metrics
+        metrics.is_leader = int(self._core.is_leader)
+        metrics.term = self._core.term
+        metrics.applied_index = self._state.index
+        metrics.locks = len(self._state.machine.table.locks)
+        metrics.waiters = len(self._state.machine.table.waiters)
+        metrics.disk_slow = int(self._disk.is_slow)
+        metrics.disk_full = int(self._disk.is_full)
+        metrics.repairing = int(
+            self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting
+        )
+        metrics.disk_scans = self._store.scan_count
+        metrics.disk_damage_found = self._store.damage_count + self._store.replaces_damaged_store
+        if self.links is not None:
+            self.links.update_metrics(metrics)
+        return metrics
+
+    def not_ready_reason(self) -> str | None:
+        """Return the reason why the node is not ready, or `None` if it is ready."""
+        if self._service.is_stopping:
+            return "The node is stopping"
+        if reason := self._lifecycle.not_ready_reason or self._disk.not_ready_reason():
+            return reason
+        if self._snapshots.is_reading:
+            return "The node is reading a snapshot"
+        if self._state.machine.partial_backup_id:
+            return "A backup is only partly restored"
+        if self._core.leader_id is not None:
+            return "Waiting for restore" if self._service.awaits_restore else None
+        reason = explain_no_leader(self._core, self._directory, self.links, self._disk)
+        return f"No leader: {reason}" if reason else "No leader"
+
+    def warnings(self) -> list[str]:
+        """Return the current problems that `/readyz` lists as warnings."""
+        peer_warnings = self.links.peer_warnings() if self.links is not None else []
+        unlisted = unlisted_member_warnings(self._config, self._core.configuration)
+        return [*self._disk.warnings(), *peer_warnings, *unlisted]
 
 
 def raft_status(core: RaftCore) -> dict[str, object]:
@@ -62,3 +188,11 @@ def no_leader_reason(core: RaftCore, directory: MemberDirectory, missing: Mappin
         reason = "a new cluster needs all of its nodes to bootstrap"
         return f"{reason}; missing: {unreachable}" if unreachable else reason
     return f"cannot reach {unreachable}" if unreachable else ""
+
+
+def explain_no_leader(
+    core: RaftCore, directory: MemberDirectory, links: PeerTransport | None, disk: DiskMonitor
+) -> str:
+    """Return the problem with the peers or the disk that prevents an election, if one is known."""
+    reason = no_leader_reason(core, directory, links.unreachable if links is not None else {})
+    return reason or ("this node's disk is full" if disk.is_full else "")

@@ -95,7 +95,7 @@ class SingleNode:
         self.node.start(NoPeers())  # type: ignore[arg-type]
 
     async def wait_until_ready(self) -> None:
-        await until(lambda: self.node.not_ready_reason() is None)
+        await until(lambda: self.node.monitor.not_ready_reason() is None)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -109,11 +109,11 @@ async def until(condition: Callable[[], object]) -> None:
 async def execute(node: LockNode, command: Command) -> Reply:
     """Submit a command and wait for its reply. Canceling the call abandons the request."""
     future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-    pending = node.submit(command, future)
+    pending = node.service.submit(command, future)
     try:
         return await future
     except asyncio.CancelledError:
-        node.abandon(pending)
+        node.service.abandon(pending)
         raise
 
 
@@ -161,7 +161,7 @@ async def test_leader_started_precedes_requests_from_same_iteration(
         on_persisted(seq)
         if node._core.role is Role.LEADER and not early_replies:
             early_replies.append(asyncio.get_running_loop().create_future())
-            node.submit(acquire("ann"), early_replies[0])
+            node.service.submit(acquire("ann"), early_replies[0])
 
     node._on_persisted = submit_on_election  # type: ignore[method-assign]
     single_node.start()
@@ -193,11 +193,11 @@ async def test_canceled_request_leaves_queue(single_node: SingleNode) -> None:
     await single_node.wait_until_ready()
     await execute(single_node.node, acquire("ann"))
     waiting = asyncio.create_task(execute(single_node.node, acquire("bob")))
-    await until(lambda: single_node.node.lock_view("a").waiters)
+    await until(lambda: single_node.node.service.lock_view("a").waiters)
     waiting.cancel()
-    await until(lambda: not single_node.node.lock_view("a").waiters)
+    await until(lambda: not single_node.node.service.lock_view("a").waiters)
     assert await execute(single_node.node, Release("ann", "a")) == Released("a", "ann")
-    assert single_node.node.lock_view("a").holders == []
+    assert single_node.node.service.lock_view("a").holders == []
 
 
 async def test_nothing_is_acknowledged_after_failed_write(single_node: SingleNode) -> None:
@@ -220,7 +220,7 @@ async def test_unreadable_entry_halts_node(single_node: SingleNode) -> None:
     single_node.start()
     await single_node.wait_until_ready()
     single_node.node._core.propose([b"\xc1 not a batch"])
-    single_node.node._wake()
+    single_node.node._flushes.wake()
     exit_code, reason = await asyncio.wait_for(single_node.node.halted, 20)
     assert exit_code == 1
     assert "cannot continue" in reason
@@ -258,13 +258,13 @@ async def test_large_snapshot_is_restored_incrementally_and_atomically(
     monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # One step per iteration.
     single_node.start()
     iterations = 0
-    while single_node.node.status()["applied_index"] == 0:
-        assert single_node.node.not_ready_reason() is not None
-        assert not single_node.node.state_and_time()[0].table.locks
+    while single_node.node.monitor.status()["applied_index"] == 0:
+        assert single_node.node.monitor.not_ready_reason() is not None
+        assert not single_node.node.service.state_and_time()[0].table.locks
         iterations += 1
         await asyncio.sleep(0)
     assert iterations >= 5
-    assert len(single_node.node.state_and_time()[0].table.locks) == len(names)
+    assert len(single_node.node.service.state_and_time()[0].table.locks) == len(names)
     await single_node.wait_until_ready()
     granted = await execute(single_node.node, Acquire("bob", (LockRequest("new"),)))
     assert isinstance(granted, Acquired)
@@ -282,8 +282,8 @@ async def test_reply_waits_for_backlog_to_be_applied(
     node = single_node.node
     empty_batches = [encode_batch(Batch(0)) for _ in range(50)]
     node._core.propose(empty_batches)
-    initial_applied_index = node.status()["applied_index"]
+    initial_applied_index = node.monitor.status()["applied_index"]
     reply = await execute(node, acquire("ann"))
     assert isinstance(reply, Acquired)
-    await node.confirm_read()
-    assert node.status()["applied_index"] >= initial_applied_index + 51
+    await node.service.confirm_read()
+    assert node.monitor.status()["applied_index"] >= initial_applied_index + 51
