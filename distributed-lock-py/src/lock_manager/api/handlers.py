@@ -19,6 +19,13 @@ from lock_manager.api.backup import (
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import encode_overview
+from lock_manager.api.response_schemas import (
+    MembersResult,
+    RaiseTokensResult,
+    RecoverResult,
+    TransferResult,
+    Validity,
+)
 from lock_manager.api.responses import response_body
 from lock_manager.api.schemas import (
     AcquireBody,
@@ -258,7 +265,7 @@ class Handlers:
         """Handle `GET /validate`."""
         query = parse_query(request, ValidateQuery)
         is_valid = partial(self._service.validate, query.lock_name, query.fencing_token)
-        self._respond_to_read(request, "linearizable", lambda: {"valid": is_valid()})
+        self._respond_to_read(request, "linearizable", lambda: Validity(is_valid()))
 
     async def locks(self, request: Request) -> None:
         """Handle `GET /locks`."""
@@ -326,28 +333,28 @@ class Handlers:
         """Handle `POST /admin/transfer`."""
         body = json_body.decode(request.body, _transfer_decoder)
         leader_id = await self._service.admin.transfer(body.target)
-        request.respond(_encode({"status": "transferred", "leader_id": leader_id}))
+        request.respond(_encode(TransferResult("transferred", leader_id)))
 
     async def members(self, request: Request) -> None:
         """Handle `POST /admin/members`."""
         body = json_body.decode(request.body, _members_decoder)
         admin = self._service.admin
         if body.action == "remove":
-            status, position = "removed", await admin.remove(body.id, force=body.force)
+            position = await admin.remove(body.id, force=body.force)
+            result = MembersResult("removed", body.id, position)
         else:
             name = _parse_field("id", node_name, body.id)
             raft_addr = _parse_field("raft_addr", parse_address, body.raft_addr)
             http_addr = _parse_field("http_addr", parse_address, body.http_addr)
-            status, position = "added", await admin.add(name, str(raft_addr), str(http_addr))
-        request.respond(_encode({"status": status, "id": body.id, "position": position}))
+            position = await admin.add(name, str(raft_addr), str(http_addr))
+            result = MembersResult("added", body.id, position)
+        request.respond(_encode(result))
 
     async def recover(self, request: Request) -> None:
         """Handle `POST /admin/recover`."""
         body = json_body.decode(request.body, _recover_decoder)
         remaining, min_token = await self._service.admin.recover(body.lost, body.min_fencing_token)
-        request.respond(
-            _encode({"status": "recovered", "members": remaining, "min_fencing_token": min_token})
-        )
+        request.respond(_encode(RecoverResult("recovered", remaining, min_token)))
 
     async def raise_tokens(self, request: Request) -> None:
         """Handle `POST /admin/raise_tokens`."""
@@ -358,7 +365,7 @@ class Handlers:
         applied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._service.submit(RaiseTokens(token_floor), applied)
         await applied
-        request.respond(_encode({"status": "raised", "min_fencing_token": token_floor + 1}))
+        request.respond(_encode(RaiseTokensResult("raised", token_floor + 1)))
 
     async def backup(self, request: Request) -> None:
         """Handle `GET /admin/backup`."""

@@ -1,7 +1,12 @@
-"""The schemas of the responses that handlers build as plain dicts or encode incrementally.
+"""The bodies of successful responses, from which the OpenAPI document is generated.
 
-These structs exist only for the OpenAPI document. The contract tests compare them with the real
-responses.
+Responses are built from these structs, so the order of the fields is their order in the JSON. The
+following structs only describe a response, and the contract tests compare the two:
+
+* `LockPage` and `WaitGraph`, which `listing.py` encodes incrementally.
+* `NodeMetrics`, whose values are a mapping that the Prometheus format and `/events` share.
+* `AcquiredLock`, `AcquiredLocks` with its `Grant`, and `NodeStatus`, whose responses have another
+  field order.
 """
 
 from __future__ import annotations
@@ -239,10 +244,11 @@ class MemberStatus(msgspec.Struct):
     raft_addr: str
     http_addr: str
     connected: bool
-    match_index: int = 0
-    next_index: int = 0
-    replication: Literal["replicate", "probe", "snapshot"] = "replicate"
-    silent_ms: int = 0
+    # A field that is set to `UNSET` is omitted, whereas 0 is sent.
+    match_index: int | msgspec.UnsetType = 0
+    next_index: int | msgspec.UnsetType = 0
+    replication: Literal["replicate", "probe", "snapshot"] | msgspec.UnsetType = "replicate"
+    silent_ms: int | msgspec.UnsetType = 0
 
 
 class NodeStatus(msgspec.Struct):

@@ -4,6 +4,15 @@ from __future__ import annotations
 
 from typing import assert_never
 
+import msgspec
+
+from lock_manager.api.backup import RestoreResult
+from lock_manager.api.response_schemas import (
+    KeepaliveResult,
+    ReleaseCount,
+    ReleaseResult,
+    WithdrawResult,
+)
 from lock_manager.core.locks.dedup import MAX_CACHED_REPLIES, MAX_SESSIONS
 from lock_manager.core.locks.replies import (
     Acquired,
@@ -33,19 +42,19 @@ from lock_manager.core.locks.replies import (
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 
-def response_body(reply: Reply) -> dict[str, object]:
+def response_body(reply: Reply) -> msgspec.Struct | dict[str, object]:
     """Return the JSON body for a successful reply, or raise `ApiError` for any other."""
     match reply:
         case Acquired():
             return _acquired_body(reply)
         case Released(lock_name, client_id):
-            return {"status": "released", "lock_name": lock_name, "client_id": client_id}
+            return ReleaseResult("released", lock_name, client_id)
         case ReleasedMany(count):
-            return {"status": "released", "count": count}
+            return ReleaseCount("released", count)
         case Renewed(locks, lost):
             if lost:
                 raise ApiError(409, "Lease lost", status="lost", lost=lost, locks=locks)
-            return {"status": "renewed", "locks": locks}
+            return KeepaliveResult("renewed", locks)
         case LockBusy(lock_name, holders):
             raise ApiError(409, "Lock is held", status="held", lock_name=lock_name, holders=holders)
         case TimedOut(lock_name):
@@ -53,7 +62,7 @@ def response_body(reply: Reply) -> dict[str, object]:
         case Withdrawn():
             raise ApiError(409, "Request was withdrawn", status="withdrawn")
         case WithdrawDone(found):
-            return {"status": "withdrawn", "found": found}
+            return WithdrawResult("withdrawn", found)
         case Deadlock(cycle):
             raise ApiError(409, "Deadlock detected", status="deadlock", cycle=cycle)
         case LeaseLost(lost):
@@ -95,7 +104,7 @@ def response_body(reply: Reply) -> dict[str, object]:
                 f"{MAX_SESSIONS:,} sessions, each for 10 minutes. Retry when some have expired.",
             )
         case Restored(min_fencing_token):
-            return {"status": "restored", "min_fencing_token": min_fencing_token}
+            return RestoreResult("restored", min_fencing_token)
         case NotEmpty(lock_count):
             raise ApiError(
                 409,

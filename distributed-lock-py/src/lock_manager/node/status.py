@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from msgspec import UNSET
+
+from lock_manager.api.response_schemas import MemberStatus
 from lock_manager.config import Config
 from lock_manager.core.raft import (
     Role,
@@ -148,29 +151,27 @@ def raft_status(core: RaftCore) -> dict[str, object]:
 
 def peer_status(
     core: RaftCore, directory: MemberDirectory, connected: frozenset[int]
-) -> list[dict[str, object]]:
+) -> list[MemberStatus]:
     """Return one row per member. On the leader, rows include the replication progress.
 
     `connected` holds the Raft IDs (positions in `--peers`) of the reachable members.
     """
     progress = {peer.node_id: peer for peer in core.progress()}
-    rows: list[dict[str, object]] = []
+    rows: list[MemberStatus] = []
     for member in core.configuration.members:
-        row: dict[str, object] = {
-            "id": directory.name(member.node_id),
-            "position": member.node_id,
-            "voter": member.voter,
-            "raft_addr": directory.raft_addr(member),
-            "http_addr": directory.http_addr(member),
-            "connected": member.node_id in connected,
-        }
-        if (peer := progress.get(member.node_id)) is not None:
-            row |= {
-                "match_index": peer.match_index,
-                "next_index": peer.next_index,
-                "replication": peer.state.value,
-                "silent_ms": peer.silent_ms,
-            }
+        peer = progress.get(member.node_id)
+        row = MemberStatus(
+            id=directory.name(member.node_id),
+            position=member.node_id,
+            voter=member.voter,
+            raft_addr=directory.raft_addr(member),
+            http_addr=directory.http_addr(member),
+            connected=member.node_id in connected,
+            match_index=UNSET if peer is None else peer.match_index,
+            next_index=UNSET if peer is None else peer.next_index,
+            replication=UNSET if peer is None else peer.state.value,
+            silent_ms=UNSET if peer is None else peer.silent_ms,
+        )
         rows.append(row)
     return rows
 
