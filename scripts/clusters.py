@@ -34,7 +34,7 @@ from pathlib import Path
 
 import proxies
 from conditions import Conditions, read_conditions
-from nodekit_modules import files, process_control
+from nodekit_modules import files, layouts, process_control
 from port_conflicts import describe_conflict
 from processes import echo, exclusive_lock, start_detached
 from services import (
@@ -43,7 +43,6 @@ from services import (
     RUN_DIR,
     SERVICE_CHOICES,
     SERVICES,
-    NodeSpec,
     ScriptError,
     Service,
     choose_raft_ports,
@@ -113,7 +112,7 @@ def running_nodes(service: Service) -> list[RunningNode]:
 
 
 def _spawn(
-    service: Service, base_port: int, spec: NodeSpec, arguments: list[str]
+    service: Service, base_port: int, spec: layouts.NodeSpec, arguments: list[str]
 ) -> tuple[RunningNode, subprocess.Popen[bytes]]:
     """Start one node in the background and write its record."""
     log = service.run_dir / f"{spec.name}.log"
@@ -133,7 +132,7 @@ def _spawn(
 
 
 def _check_ports(
-    to_start: list[tuple[Service, NodeSpec]], running: list[RunningNode], shell: Shell
+    to_start: list[tuple[Service, layouts.NodeSpec]], running: list[RunningNode], shell: Shell
 ) -> None:
     """Raise ScriptError with a list of all conflicts if any required port is unavailable."""
     conflicts = []
@@ -276,7 +275,7 @@ def launch(plan: dict[Service, Conditions], shell: Shell, only_node: str = "") -
             conditions.paused = []
             only_node = ""  # The whole cluster is down now.
     all_running = [node for service in SERVICES for node in running_nodes(service)]
-    to_start: list[tuple[Service, NodeSpec]] = []
+    to_start: list[tuple[Service, layouts.NodeSpec]] = []
     already_running: list[RunningNode] = []
     for service, conditions in plan.items():
         nodes = [node for node in all_running if node.service == service.name]

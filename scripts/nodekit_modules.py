@@ -9,7 +9,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from nodekit.cli import layouts
 from nodekit.deployment import units
 from nodekit.system import files, ports, process_control
 
-__all__ = ["files", "ports", "process_control", "units"]
+__all__ = ["files", "layouts", "ports", "process_control", "units"]

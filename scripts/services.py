@@ -4,23 +4,22 @@ A service that is started alone uses HTTP ports from 8000. When all four are sta
 ports of the queue, the cache and the secure store are 100, 200 and 300 higher. The lock manager's
 Raft ports are 1000 below its HTTP ports. The PORT_BASE environment variable moves all ports.
 
-The flags are the ones shown in docs/running.md. The `dev` subcommand of an installed service does
-not use this module, because it supports any number of nodes and must work without the scripts.
+The flags are the ones shown in docs/running.md. nodekit's `cli/layouts.py` builds them.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from nodekit_modules import files, ports
+from nodekit_modules import files, layouts, ports
 from shells import Shell
 
 ROOT = Path(__file__).resolve().parent.parent
 RUN_DIR = ROOT / ".run"
-HOST = "127.0.0.1"
+HOST = layouts.HOST
 RAFT_PORT_OFFSET = -1000
 
 # The secure store accepts these public demo tokens only on a loopback address.
@@ -29,15 +28,6 @@ ADMIN_TOKEN, USER_TOKEN = "token-admin-123", "token-user-ABC"
 
 class ScriptError(Exception):
     """A failure that is reported to the user as one message, without a traceback."""
-
-
-@dataclass(frozen=True)
-class NodeSpec:
-    """The name of a node, the ports it listens on (HTTP first) and the flags for its main.py."""
-
-    name: str
-    ports: tuple[int, ...]
-    flags: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -60,7 +50,7 @@ class Service:
     main_file: Path
     port_offset: int
     scheme: str
-    nodes: Callable[[int, Path], list[NodeSpec]]
+    nodes: Callable[[int, Path], list[layouts.NodeSpec]]
     example_request: Callable[[Shell, str], str]
 
     @property
@@ -84,10 +74,6 @@ def port_base() -> int:
     if not text.isdigit() or not 2000 <= int(text) <= 65000:
         raise SystemExit(f"error: PORT_BASE must be a port from 2000 to 65000, not {text!r}")
     return int(text)
-
-
-def _addresses(base_port: int, count: int) -> list[str]:
-    return [f"{HOST}:{base_port + index}" for index in range(count)]
 
 
 def _raft_port_file(data_dir: Path) -> Path:
@@ -121,82 +107,22 @@ def choose_raft_ports(base_port: int, data_dir: Path) -> None:
             return
 
 
-def _lock_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
-    raft_base = _first_raft_port(base_port, data_dir)
-    http_addresses, raft_addresses = _addresses(base_port, 3), _addresses(raft_base, 3)
-    return [
-        NodeSpec(
-            name,
-            (base_port + index, raft_base + index),
-            (
-                f"--id={name}",
-                f"--raft_addr={raft_addresses[index]}",
-                f"--http_addr={http_addresses[index]}",
-                f"--peers={','.join(raft_addresses)}",
-                f"--peer_http_addrs={','.join(http_addresses)}",
-                f"--data_dir={data_dir / name}",
-            ),
-        )
-        for index, name in enumerate(("node1", "node2", "node3"))
-    ]
+def _lock_nodes(base_port: int, data_dir: Path) -> list[layouts.NodeSpec]:
+    return layouts.plan_lock(base_port, 3, data_dir, _first_raft_port(base_port, data_dir))
 
 
-def _queue_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
-    addresses = _addresses(base_port, 3)
-    return [
-        NodeSpec(
-            name,
-            (base_port + index,),
-            (
-                f"--id={name}",
-                f"--addr={addresses[index]}",
-                f"--peers={','.join(addresses)}",
-                f"--dataDir={data_dir / name}",
-            ),
-        )
-        for index, name in enumerate(("nodeA", "nodeB", "nodeC"))
-    ]
+def _queue_nodes(base_port: int, data_dir: Path) -> list[layouts.NodeSpec]:
+    return layouts.plan_queue(base_port, 3, data_dir)
 
 
-def _cache_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
-    addresses = _addresses(base_port, 3)
-    return [
-        NodeSpec(
-            name,
-            (base_port + index,),
-            (
-                f"--addr={addresses[index]}",
-                "--peers="
-                + ",".join(f"http://{peer}" for peer in addresses if peer != addresses[index]),
-                "--capacity=10",
-                f"--id={name}",
-                f"--data_dir={data_dir / name}",
-            ),
-        )
-        for index, name in enumerate(("nodeA", "nodeB", "nodeC"))
-    ]
+def _cache_nodes(base_port: int, data_dir: Path) -> list[layouts.NodeSpec]:
+    nodes = layouts.plan_cache(base_port, 3, data_dir)
+    return [replace(node, flags=(*node.flags, "--capacity=10")) for node in nodes]
 
 
-def _secure_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
-    primary, replica = _addresses(base_port, 2)
+def _secure_nodes(base_port: int, data_dir: Path) -> list[layouts.NodeSpec]:
     # The first node creates server.crt and server.key in the working directory, .run/secure.
-    return [
-        NodeSpec(
-            "nodeA",
-            (base_port,),
-            (
-                "--id=nodeA",
-                f"--addr={primary}",
-                f"--replica=https://{replica}",
-                f"--data_dir={data_dir / 'nodeA'}",
-            ),
-        ),
-        NodeSpec(
-            "nodeB",
-            (base_port + 1,),
-            ("--id=nodeB", f"--addr={replica}", f"--data_dir={data_dir / 'nodeB'}"),
-        ),
-    ]
+    return layouts.plan_store(base_port, 2, data_dir)
 
 
 SERVICES = (

@@ -18,9 +18,9 @@ SERVICE_PACKAGES = (
     "secure-app-py/secure_store",
 )
 NOT_SHIPPED = frozenset({"tests", "bench", "README.md", "__pycache__"})
-# testkit can be installed on its own, so it gets a copy of the one module that it needs. No service
-# imports that module, so the services' copies omit it.
-PROCESS_CONTROL = Path("system/process_control.py")
+# testkit can be installed on its own, so it gets copies of the two modules that it needs.
+LAYOUTS = Path("cli/layouts.py")
+PROCESS_CONTROL = Path("system/process_control.py")  # No service imports it or gets a copy.
 
 
 def shipped_files(package: Path) -> dict[Path, bytes]:
@@ -39,6 +39,7 @@ def expected_copies() -> dict[Path, dict[Path, bytes]]:
     files = shipped_files(NODEKIT_DIR)
     testkit_files = {
         Path("__init__.py"): files[Path("__init__.py")],
+        Path(LAYOUTS.name): files[LAYOUTS],
         Path(PROCESS_CONTROL.name): files.pop(PROCESS_CONTROL),
     }
     copies = {ROOT / package / "vendor" / "nodekit": files for package in SERVICE_PACKAGES}

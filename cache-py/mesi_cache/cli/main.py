@@ -6,7 +6,6 @@ import asyncio
 import secrets
 import sys
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
 import click
@@ -18,7 +17,7 @@ from mesi_cache.client import CacheClient, Row
 from mesi_cache.client.protocol import CANNOT_READ
 from mesi_cache.core.stored_form import unwrap_bytes
 from mesi_cache.errors import CacheError, CacheUnavailable, Untrusted, WrongService
-from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal, token_commands
+from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal, token_commands
 from mesi_cache.vendor.nodekit.cli.members import group as members
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.deployment import init_command
@@ -29,29 +28,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_S = 15.0  # Longer than a request takes with --classroom.
 
 
-def _plan_dev_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
-    """Describe a local development cluster of `count` nodes on consecutive ports."""
-    urls = [f"http://{dev_cluster.HOST}:{port + index}" for index in range(count)]
-    names = [f"node{'ABCDEFG'[index]}" for index in range(count)]
-    return [
-        dev_cluster.NodeSpec(
-            name,
-            (port + index,),
-            (
-                f"--id={name}",
-                f"--addr={dev_cluster.HOST}:{port + index}",
-                f"--peers={','.join(url for url in urls if url != urls[index])}",
-                f"--data_dir={directory / name}",
-            ),
-        )
-        for index, name in enumerate(names)
-    ]
-
-
 main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="mesi_cache",
-        plan=_plan_dev_cluster,
+        plan=layouts.plan_cache,
         example_command="mesi-cache set city Balikpapan && mesi-cache get city",
     ),
     "A coherent distributed cache.",
