@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -21,11 +21,11 @@ import pytest
 
 from nodekit.client.blocking import (
     Blocking,
+    enter_blocking,
     identity,
     run,
     signature_of,
     submit,
-    wrap_context_manager,
     wrap_coroutine,
     wrap_iterator,
 )
@@ -101,7 +101,9 @@ class BlockingClient(Blocking[Client]):
     greet = wrap_coroutine(Client.greet)
     disconnect = wrap_coroutine(Client.disconnect)
     count = wrap_iterator(Client.count, identity)
-    hold = wrap_context_manager(Client.hold, identity)
+
+    def hold(self, name: str, *, lost: bool = False) -> AbstractContextManager[tuple[str, ...]]:
+        return enter_blocking(self.inner().hold(name, lost=lost))
 
 
 @pytest.fixture
