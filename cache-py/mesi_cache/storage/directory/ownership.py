@@ -7,7 +7,6 @@ exec` or root's crontab. Files that stayed root's would keep the directory's own
 from __future__ import annotations
 
 import os
-import stat
 import sys
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -65,7 +64,10 @@ def remove_unfinished_files(directory: Path) -> None:
 
 
 def _give_to_owner(directory: Path, name: str | None) -> None:
-    """Transfer the entry `name`, or all of the node's files if `name` is None."""
+    """Transfer the entry `name`, or all of the node's files if `name` is None.
+
+    `files.inherit_owner` would also transfer unrelated files and the contents of subdirectories.
+    """
     if sys.platform == "win32" or os.geteuid() != 0:
         return
     # The owner can rename entries at any time, so use one descriptor and follow no links.
@@ -78,11 +80,7 @@ def _give_to_owner(directory: Path, name: str | None) -> None:
         for entry in names:
             # The file may have been deleted, and a file system may deny root a change of owners.
             with suppress(FileNotFoundError, PermissionError):
-                status = os.stat(entry, dir_fd=descriptor, follow_symlinks=False)
-                if status.st_uid == 0 and (stat.S_ISDIR(status.st_mode) or status.st_nlink == 1):
-                    os.chown(
-                        entry, owner.st_uid, owner.st_gid, dir_fd=descriptor, follow_symlinks=False
-                    )
+                files.transfer_from_root(entry, descriptor, owner)
     finally:
         os.close(descriptor)
 
