@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from mesi_cache.api import cluster_responses, responses, schemas
 from mesi_cache.api import documented_responses as documented
-from mesi_cache.api import responses, schemas
 from mesi_cache.api.routes import Handlers
 from mesi_cache.vendor.nodekit.http.routes import Route
 
@@ -267,7 +267,7 @@ def _diagnostic_routes(handlers: Handlers) -> tuple[Route, ...]:
             description="Returns the key's home and the nodes that hold copies, as the home has "
             "recorded them.",
             query=schemas.KeyQuery,
-            response_types=(documented.DirectoryResponse,),
+            response_types=(cluster_responses.DirectoryResponse,),
             responses={200: "Home, owner, sharers, version", **_COMMON_ERRORS},
         ),
         Route(
@@ -277,7 +277,7 @@ def _diagnostic_routes(handlers: Handlers) -> tuple[Route, ...]:
             "List up to 100 cached keys and their copies on all nodes",
             description="Collects the cached lines of every connected node.",
             query=schemas.CopiesQuery,
-            response_types=(documented.CopiesResponse,),
+            response_types=(cluster_responses.CopiesResponse,),
         ),
     )
 
@@ -291,7 +291,7 @@ def _membership_routes(handlers: Handlers) -> tuple[Route, ...]:
             "List the members and any change in progress",
             description="Returns the member list and the state of the backups, as this node knows "
             "them.",
-            response_types=(documented.MembersResponse,),
+            response_types=(cluster_responses.MembersResponse,),
         ),
         Route(
             "POST",
@@ -302,7 +302,7 @@ def _membership_routes(handlers: Handlers) -> tuple[Route, ...]:
             description="Admits a node that is waiting to join. If the cluster has a secret, send "
             "it in the `X-Cluster-Secret` header.",
             body=schemas.Join,
-            response_types=(documented.MembershipResponse,),
+            response_types=(cluster_responses.MembershipResponse,),
             responses=_MEMBERSHIP_RESPONSES,
         ),
         Route(
@@ -314,7 +314,7 @@ def _membership_routes(handlers: Handlers) -> tuple[Route, ...]:
             description="Moves a member's keys to the other members and removes it. If the cluster "
             "has a secret, send it in the `X-Cluster-Secret` header.",
             body=schemas.Leave,
-            response_types=(documented.MembershipResponse,),
+            response_types=(cluster_responses.MembershipResponse,),
             responses={404: "No such member", **_MEMBERSHIP_RESPONSES},
         ),
     )

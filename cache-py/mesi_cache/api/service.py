@@ -5,6 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, Protocol
 
+from mesi_cache.api.cluster_responses import (
+    CopiesResponse,
+    DirectoryResponse,
+    MembershipResult,
+    MembersResponse,
+)
 from mesi_cache.core.records import Operation, WriteId
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.vendor.nodekit.http.health import MonitoredNode
@@ -110,18 +116,18 @@ class Service(MonitoredNode, Protocol):
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
 
-    async def directory(self, key: str) -> dict[str, object] | Unavailable:
+    async def directory(self, key: str) -> DirectoryResponse | Unavailable:
         """Return the directory entry of `key` from its home."""
 
-    async def copies(self, search: str, after: str) -> dict[str, object]:
+    async def copies(self, search: str, after: str) -> CopiesResponse:
         """Return the body of `GET /copies`."""
 
-    def members(self) -> dict[str, object]:
+    def members(self) -> MembersResponse:
         """Return the body of `GET /members`."""
 
     async def change_members(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
-    ) -> tuple[int, dict[str, object]]:
+    ) -> MembershipResult:
         """Add or remove the member at `url`, and return an HTTP status and body."""
 
     def warnings(self) -> Sequence[str]:

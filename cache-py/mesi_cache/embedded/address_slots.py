@@ -16,7 +16,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from typing import Any
 
 import aiohttp
 
@@ -307,10 +306,10 @@ def _member_urls(member: Member) -> tuple[set[str], bool]:
     """Return the URLs of current and leaving members, and whether a change is in progress."""
     if member.node is None:
         return set(), False
-    description: Any = member.node.members()
-    change = description["change"]
-    urls = {entry["url"] for entry in description["members"]}
-    return urls.union(change["leaving"] if change else ()), change is not None
+    description = member.node.members()
+    change = description.change
+    urls = {entry.url for entry in description.members}
+    return urls.union(change.leaving if change else ()), change is not None
 
 
 def _is_port_free(slot: Config) -> bool:

@@ -6,20 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Literal
 
+from mesi_cache.api.cluster_responses import Backups, ClusterState, Member, MemberState
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.controller import NO_MAJORITY
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
 
 STARTUP_COPY_WAIT_MS = 5_000
-
-# "off": Each key is stored once. "copying": Some keys are getting a new backup or home.
-# "in_sync": Every key has a running home and backup. "incomplete": A member that holds the only
-# copy of some keys is down or damaged. "unknown": This node holds no lease, so its view may be
-# outdated.
-ClusterState = Literal["off", "copying", "in_sync", "incomplete", "unknown"]
-MemberState = Literal["in_sync", "catching_up", "down"]
 
 
 class BackupStatus:
@@ -42,13 +35,13 @@ class BackupStatus:
             return "in_sync" if replication.is_in_view else "copying"
         return "copying" if view.can_copy else "incomplete"
 
-    def describe(self, now_ms: float) -> dict[str, object]:
+    def describe(self, now_ms: float) -> Backups:
         """Return the `backups` field of `GET /members`."""
         view = self._machine.replication.view
-        return {"state": self.state(now_ms), "view": view.number, "copies": view.copies}
+        return Backups(state=self.state(now_ms), view=view.number, copies=view.copies)
 
-    def describe_member(self, name: str) -> dict[str, object]:
-        """Return the fields of a member in `GET /members`."""
+    def describe_member(self, name: str, url: str, *, connected: bool) -> Member:
+        """Return the entry of a member in `GET /members`."""
         replication = self._machine.replication
         view = replication.view
         state: MemberState | None
@@ -60,7 +53,14 @@ class BackupStatus:
             state = "down"
         else:
             state = "in_sync" if name in view.intact else "catching_up"
-        return {"name": name, "serving": name in view.intact, "state": state}
+        return Member(
+            id=self._machine.names.get(name),
+            url=url,
+            connected=connected,
+            name=name,
+            serving=name in view.intact,
+            state=state,
+        )
 
     def not_ready_reason(
         self, now_ms: float, started_ms: float, stopped_peers: Collection[str]

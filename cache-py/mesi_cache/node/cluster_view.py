@@ -12,6 +12,9 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from heapq import nsmallest
 
+from msgspec.structs import asdict
+
+from mesi_cache.api.cluster_responses import CopiesResponse, KeyCopies, MembersResponse
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
@@ -89,7 +92,7 @@ class ClusterView:
         machine: Machine,
         metrics: Metrics,
         events: EventHub,
-        members: Callable[[], dict[str, object]],
+        members: Callable[[], MembersResponse],
     ) -> None:
         self._id = node_id
         self._machine = machine
@@ -170,7 +173,7 @@ class ClusterView:
             names.get(member, member): peer_stats for member, peer_stats in self._peer_stats.items()
         }
         stats[self._id] = self._collect_stats(self._local_sampler)
-        return {"me": self._id, **self._members(), "figures": stats}
+        return {"me": self._id, **asdict(self._members()), "figures": stats}
 
     def on_activity(self, member: str, activity: Activity) -> None:
         """Record a report from another node."""
@@ -227,7 +230,7 @@ class ClusterView:
 
     # --- GET /copies ---
 
-    async def copies(self, search: str, after: str) -> dict[str, object]:
+    async def copies(self, search: str, after: str) -> CopiesResponse:
         """Return a page of cached keys in alphabetical order, with their copies on all nodes."""
         peers, names = self._require_peers(), self._machine.names
         pending_replies = {}
@@ -247,23 +250,23 @@ class ClusterView:
         # extra key shows whether another page follows.
         keys = nsmallest(MAX_KEYS + 1, {key for reply in responses.values() for key in reply.lines})
         rows = [
-            {
-                "key": key,
-                "home": self._home_id(key),
-                "copies": {
+            KeyCopies(
+                key=key,
+                home=self._home_id(key),
+                copies={
                     names.get(member, member): reply.lines[key]
                     for member, reply in responses.items()
                     if key in reply.lines
                 },
-            }
+            )
             for key in keys[:MAX_KEYS]
         ]
-        return {
-            "keys": rows,
-            "next": keys[MAX_KEYS - 1] if len(keys) > MAX_KEYS else None,
-            "total": sum(reply.home_key_count for reply in responses.values()),
-            "answered": sorted(names.get(member, member) for member in responses),
-        }
+        return CopiesResponse(
+            keys=rows,
+            next=keys[MAX_KEYS - 1] if len(keys) > MAX_KEYS else None,
+            total=sum(reply.home_key_count for reply in responses.values()),
+            answered=sorted(names.get(member, member) for member in responses),
+        )
 
     def on_request(self, member: str, request: LinesRequest) -> None:
         """Reply to a peer that has forwarded `GET /copies`."""

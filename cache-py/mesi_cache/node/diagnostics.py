@@ -9,6 +9,7 @@ from itertools import islice
 import msgspec
 
 from mesi_cache import __version__, metrics
+from mesi_cache.api.cluster_responses import CachedLine, DirectoryResponse, Transaction
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
@@ -73,12 +74,12 @@ class Diagnostics:
             if line is None or position <= after or line.state not in MESI_LETTER:
                 yield b""
                 continue
-            row = {
-                "key": line.key,
-                "state": MESI_LETTER[line.state],
-                "version": line.record.version,
-                "lease_left_ms": int(line.lease_left_ms(now_ms())),
-            }
+            row = CachedLine(
+                key=line.key,
+                state=MESI_LETTER[line.state],
+                version=line.record.version,
+                lease_left_ms=int(line.lease_left_ms(now_ms())),
+            )
             yield comma + msgspec.json.encode(row)
             comma = b","
         yield b"]%b}" % next_field
@@ -118,7 +119,7 @@ class Diagnostics:
             "capacity": self._config.capacity,
             "capacity_bytes": self._config.capacity_bytes,
             "keys_in_directory": len(self._machine.directory.entries),
-            "backups": self._backup_status.describe(now_ms()),
+            "backups": msgspec.structs.asdict(self._backup_status.describe(now_ms())),
             "store_bytes": self._config.store_bytes,
             "lease_ms": self._config.lease_ms,
             "policy": self._config.policy,
@@ -131,7 +132,7 @@ class Diagnostics:
 
     # --- Directory entries ---
 
-    async def directory(self, key: str) -> dict[str, object] | Unavailable:
+    async def directory(self, key: str) -> DirectoryResponse | Unavailable:
         """Return the directory entry of `key` from its home."""
         home = self._machine.placement.home(key)
         if home == self._machine.settings.me:
@@ -146,7 +147,7 @@ class Diagnostics:
                 )
             if "unavailable" in entry:
                 return Unavailable(True, str(entry["unavailable"]))
-            return entry
+            return msgspec.convert(entry, DirectoryResponse)
         except TimeoutError:
             return Unavailable(True, f"The key's home {home} is not responding")
 
@@ -163,11 +164,10 @@ class Diagnostics:
 
     async def _reply(self, source: str, request: EntryRequest) -> None:
         entry = await self._describe_local_key(request.key)
-        if isinstance(entry, Unavailable):
-            entry = {"unavailable": entry.reason}
-        self._send(source, EntryResponse(request.request_id, msgspec.json.encode(entry)))
+        body = {"unavailable": entry.reason} if isinstance(entry, Unavailable) else entry
+        self._send(source, EntryResponse(request.request_id, msgspec.json.encode(body)))
 
-    async def _describe_local_key(self, key: str) -> dict[str, object] | Unavailable:
+    async def _describe_local_key(self, key: str) -> DirectoryResponse | Unavailable:
         """Describe `key` from its directory entry, or from main memory if it is not loaded.
 
         A deleted or absent key has version 0, as it does for clients.
@@ -196,31 +196,31 @@ def _describe_entry(
     entry: DirectoryEntry | None,
     record: Record | None,
     node_id_of: Callable[[str], str],
-) -> dict[str, object]:
+) -> DirectoryResponse:
     """Return the body of `GET /directory`. State U means that no node has a copy."""
-    body: dict[str, object] = {
-        "key": key,
-        "home": home,
-        "state": "U",
-        "owner": None,
-        "sharers": [],
-        "version": record.version if record is not None and record.value is not None else 0,
-        "transaction": None,
-    }
+    body = DirectoryResponse(
+        key=key,
+        home=home,
+        state="U",
+        owner=None,
+        sharers=[],
+        version=record.version if record is not None and record.value is not None else 0,
+        transaction=None,
+    )
     if entry is None:
         return body
     copies = {node_id_of(member): copy.state for member, copy in entry.copies.items()}
-    body["state"] = "U" if entry.state == "N" else str(entry.state)
-    body["owner"] = next((node_id for node_id, state in copies.items() if state != "S"), None)
-    body["sharers"] = [node_id for node_id, state in copies.items() if state == "S"]
+    body.state = "U" if entry.state == "N" else str(entry.state)
+    body.owner = next((node_id for node_id, state in copies.items() if state != "S"), None)
+    body.sharers = [node_id for node_id, state in copies.items() if state == "S"]
     current = entry.current
     if current is not None:
-        body["transaction"] = {
-            "by": node_id_of(current.source),
-            "request": type(current.message).__name__,
-            "epoch": epoch_of(entry.sequence),
-            "number": counter_of(entry.sequence),
-            "waits_for": [node_id_of(member) for member in entry.awaiting_ack],
-            "queued": len(entry.queue),
-        }
+        body.transaction = Transaction(
+            by=node_id_of(current.source),
+            request=type(current.message).__name__,
+            epoch=epoch_of(entry.sequence),
+            number=counter_of(entry.sequence),
+            waits_for=[node_id_of(member) for member in entry.awaiting_ack],
+            queued=len(entry.queue),
+        )
     return body

@@ -17,6 +17,13 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
+from mesi_cache.api import cluster_responses
+from mesi_cache.api.cluster_responses import (
+    Member,
+    MembershipChange,
+    MembershipResult,
+    MembersResponse,
+)
 from mesi_cache.api.routes import PEER_JOIN, PEER_NAME
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
@@ -53,8 +60,6 @@ JOIN_RETRY_S = 0.5
 POLL_INTERVAL_S = 0.05  # While waiting for a connection.
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
-
-HttpResult = tuple[int, dict[str, object]]
 
 
 class MembershipChanges:
@@ -369,41 +374,37 @@ class MembershipChanges:
 
     # --- Operator requests ---
 
-    def describe(self) -> dict[str, object]:
+    def describe(self) -> MembersResponse:
         """Return the body of `GET /members`."""
         membership, connected = self._machine.membership, self._require_peers().connected
-        members, names = membership.members, self._machine.names
+        members = membership.members
         backups, change = BackupStatus(self._machine), None
 
-        def describe_member(name: str) -> dict[str, object]:
-            return {
-                "id": names.get(name),
-                "url": self._url_of(name),
-                "connected": name == self._me or name in connected,
-                **backups.describe_member(name),
-            }
+        def describe_member(name: str) -> Member:
+            is_connected = name == self._me or name in connected
+            return backups.describe_member(name, self._url_of(name), connected=is_connected)
 
         changing = members if members.previous else self._pending_members()
         if changing is not None:
             leaving = [name for name in changing.previous if name not in changing.names]
-            change = {
-                "joining": [
+            change = MembershipChange(
+                joining=[
                     self._url_of(name) for name in changing.names if name not in changing.previous
                 ],
-                "leaving": [self._url_of(name) for name in leaving],
-                "leaving_members": [describe_member(name) for name in leaving],
-                "waits_for": [
+                leaving=[self._url_of(name) for name in leaving],
+                leaving_members=[describe_member(name) for name in leaving],
+                waits_for=[
                     self._url_of(name)
                     for name in sorted({*membership.pending_sources, *self._find_absent(members)})
                 ],
-            }
-        return {
-            "version": members.version,
-            "members": [describe_member(name) for name in members.names],
-            "change": change,
-            "backups": backups.describe(now_ms()),
-            "warnings": self.shared_process_warnings(),
-        }
+            )
+        return MembersResponse(
+            version=members.version,
+            members=[describe_member(name) for name in members.names],
+            change=change,
+            backups=backups.describe(now_ms()),
+            warnings=self.shared_process_warnings(),
+        )
 
     def _pending_members(self) -> Members | None:
         """Return the list that begins a decided change, if this node has not switched to it yet.
@@ -441,7 +442,7 @@ class MembershipChanges:
 
     async def request_change(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
-    ) -> HttpResult:
+    ) -> MembershipResult:
         """Handle a join or leave request, forwarding it to the coordinator if necessary."""
         members = self._machine.membership.members
         coordinator = members.coordinator_without(*(self._resolve_all(url) if lost else ()))
@@ -497,7 +498,7 @@ class MembershipChanges:
 
     async def _coordinate_change(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
-    ) -> HttpResult:
+    ) -> MembershipResult:
         """Validate a join or leave request as the coordinator, and start the change if possible."""
         membership = self._machine.membership
         deadline_ms = now_ms() + AGREEMENT_TIMEOUT_S * 1000
@@ -520,11 +521,8 @@ class MembershipChanges:
                     **addr_field,
                 }
             if candidate.name in (*names, self._me):
-                return HTTP_OK, {
-                    "status": "joined",
-                    **addr_field,
-                    "version": membership.members.version,
-                }
+                version = membership.members.version
+                return HTTP_OK, cluster_responses.MembershipResponse("joined", url, version)
             if names:
                 detail = "Remove that member first, with lost=true if its data is gone"
                 return HTTP_CONFLICT, {
@@ -582,7 +580,7 @@ class MembershipChanges:
             await asyncio.wait((self._adoption,), timeout=switch_timeout_s)
         return _describe_result(result, kind, url, version)
 
-    def _reject_for_absence(self, absent: Sequence[str]) -> HttpResult:
+    def _reject_for_absence(self, absent: Sequence[str]) -> MembershipResult:
         return HTTP_CONFLICT, {
             "error": "A member is absent",
             "detail": "Every member must take part in the handover. Start the absent member, "
@@ -590,7 +588,7 @@ class MembershipChanges:
             "absent": [self._url_of(name) for name in absent],
         }
 
-    async def _amend_change(self, lost: Sequence[str], url: str) -> HttpResult:
+    async def _amend_change(self, lost: Sequence[str], url: str) -> MembershipResult:
         """Continue the change in progress without the `lost` members."""
         members, step = self._machine.membership.members, self._driver.step()
         if absent := [name for name in self._find_absent(members) if name not in lost]:
@@ -682,11 +680,11 @@ class MembershipChanges:
         return self._peers
 
 
-def _describe_result(result: ChangeResult, kind: str, url: str, version: int) -> HttpResult:
+def _describe_result(result: ChangeResult, kind: str, url: str, version: int) -> MembershipResult:
     match result:
         case "begun" | "done":
             status = {"join": "joining", "leave": "leaving"}[kind]
-            body = {"status": status, "addr": url, "version": version}
+            body = cluster_responses.MembershipResponse(status, url, version)
             return HTTP_ACCEPTED if result == "begun" else HTTP_OK, body
         case "last":
             return HTTP_CONFLICT, {"error": "The last member cannot leave", "addr": url}

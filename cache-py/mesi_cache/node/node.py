@@ -14,6 +14,12 @@ from typing import Literal, get_args
 import msgspec
 
 from mesi_cache import metrics
+from mesi_cache.api.cluster_responses import (
+    CopiesResponse,
+    DirectoryResponse,
+    MembershipResult,
+    MembersResponse,
+)
 from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
@@ -216,11 +222,11 @@ class NodeDriver(ClientCalls):
         """Return the body of `GET /lines`."""
         return await self._diagnostics.lines(limit, after)
 
-    async def directory(self, key: str) -> dict[str, object] | Unavailable:
+    async def directory(self, key: str) -> DirectoryResponse | Unavailable:
         """Return the body of `GET /directory`."""
         return await self._diagnostics.directory(key)
 
-    async def copies(self, search: str, after: str) -> dict[str, object]:
+    async def copies(self, search: str, after: str) -> CopiesResponse:
         """Return the body of `GET /copies`."""
         return await self._cluster_view.copies(search, after)
 
@@ -253,13 +259,13 @@ class NodeDriver(ClientCalls):
         """The parts of `--store` that all members must share."""
         return describe_store(self._config)
 
-    def members(self) -> dict[str, object]:
+    def members(self) -> MembersResponse:
         """Return the body of `GET /members`."""
         return self.membership.describe()
 
     async def change_members(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
-    ) -> tuple[int, dict[str, object]]:
+    ) -> MembershipResult:
         """Handle a join or leave request, and return an HTTP status and body."""
         return await self.membership.request_change(kind, url, lost=lost)
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
+from mesi_cache.api.cluster_responses import MembersResponse
 from mesi_cache.embedded import address_slots
 from mesi_cache.embedded.lifecycle import SINGLE_SLOT_TIMEOUT_S
 from mesi_cache.node.member import Member
@@ -36,7 +36,7 @@ def new_node(count: int = 2) -> CacheNode:
     return CacheNode(addr=[f"127.0.0.1:{number + 1}" for number in range(count)])
 
 
-def members_of(worker: Worker) -> dict[str, Any]:
+def members_of(worker: Worker) -> MembersResponse:
     """Return the body of `GET /members` at the worker's node."""
     return worker.cache._member.require_node().members()
 
@@ -200,7 +200,7 @@ def test_address_list_can_grow_and_shrink(
                     expected += 1
                     await increment_all(worker, expected)
                 await asyncio.sleep(8)  # Give removed members time to leave.
-            assert len(members_of(running[0])["members"]) == len(loop.net.listening) == count
+            assert len(members_of(running[0]).members) == len(loop.net.listening) == count
             for worker in running:
                 await worker.call(worker.cache.stop())
 
@@ -215,7 +215,7 @@ def test_address_can_return_if_the_program_stopped_right_after_it_left(
         worker = await workers.start(new_node(count))
         await increment_all(worker, expected)
         await asyncio.sleep(8)
-        assert len(members_of(worker)["members"]) == count
+        assert len(members_of(worker).members) == count
         await worker.call(worker.cache.stop())
 
     async def main(loop: StreamLoop) -> None:
@@ -274,11 +274,11 @@ def test_process_with_two_votes_is_reported(
     async def main(loop: StreamLoop) -> None:
         running = [await workers.start(new_node(4)) for _ in range(3)]
         await asyncio.sleep(3)
-        ((warning,),) = {tuple(members_of(worker)["warnings"]) for worker in running}
+        ((warning,),) = {tuple(members_of(worker).warnings) for worker in running}
         assert "http://127.0.0.1:4" in warning
         assert caplog.messages.count(warning) == 1
         running.append(await workers.start(new_node(4)))
         await asyncio.sleep(3)
-        assert not any(members_of(worker)["warnings"] for worker in running)
+        assert not any(members_of(worker).warnings for worker in running)
 
     workers.run(main, seed=11)

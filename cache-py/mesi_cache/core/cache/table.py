@@ -18,6 +18,7 @@ counted and ignored, so that a faulty peer cannot crash a node.
 """
 
 from enum import StrEnum
+from typing import Literal
 
 
 class State(StrEnum):
@@ -167,7 +168,8 @@ TABLE: dict[tuple[State, Event], Row] = {
 }
 
 READABLE = frozenset({S.S, S.E, S.M, S.SM_D})
-MESI_LETTER = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}  # The state that clients see.
+MesiState = Literal["M", "E", "S"]  # The state that clients see.
+MESI_LETTER: dict[State, MesiState] = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}
 OWNING = frozenset({S.E, S.M})
 REQUESTING = frozenset({S.IS_D, S.IS_D_I, S.IM_D, S.SM_D})
 PUTTING = frozenset({S.MI_A, S.EI_A, S.SI_A, S.II_A})
