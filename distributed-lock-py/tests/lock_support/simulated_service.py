@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
+from lock_manager.api.response_schemas import NodeStatus
 from lock_manager.core.locks.commands import Command, ForceRelease
 from lock_manager.core.locks.machine import LockMachine
 from lock_support.simulated_cluster import HTTP_PORT, RAFT_PORT, SimulatedCluster, simulate
@@ -32,21 +33,21 @@ class SimulatedService:
 
     @property
     def term(self) -> int:
-        return max(self._status(machine)["term"] for machine in self.cluster.nodes)
+        return max(self._status(machine).term for machine in self.cluster.nodes)
 
     @property
     def leader(self) -> Machine | None:
         """The running node that leads the highest term, if any."""
         for machine in self.cluster.nodes:
             status = self._status(machine)
-            if machine.process and (status["leader_id"], status["term"]) == (
+            if machine.process and (status.leader_id, status.term) == (
                 machine.name,
                 self.term,
             ):
                 return machine
         return None
 
-    def _status(self, machine: Machine) -> dict[str, Any]:
+    def _status(self, machine: Machine) -> NodeStatus:
         return self.cluster.nodes[machine].monitor.status()
 
     async def wait_for_leader(self) -> Machine:

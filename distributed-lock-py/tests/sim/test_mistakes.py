@@ -220,7 +220,7 @@ async def test_doctor_salvages_all_intact_entries_of_a_single_node(service):
     machine.kill()
     files, cluster_id = (
         contents(machine),
-        cluster.nodes[machine].monitor.status()["directory"].cluster_id,
+        cluster.nodes[machine].monitor.status().directory.cluster_id,
     )
     result = doctor(machine)
     assert (result.exit_code, cluster_id in result.output, contents(machine)) == (0, True, files)

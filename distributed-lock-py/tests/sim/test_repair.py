@@ -37,7 +37,7 @@ def damage_store(service: SimulatedService, machine: Machine) -> None:
 
 
 def is_learner(service: SimulatedService, machine: Machine, view: Machine) -> bool:
-    peers = service.cluster.nodes[view].monitor.status()["peers"]
+    peers = service.cluster.nodes[view].monitor.status().peers
     return any(peer.id == machine.name and not peer.voter for peer in peers)
 
 

@@ -5,8 +5,6 @@ following structs only describe a response, and the contract tests compare the t
 
 * `LockPage` and `WaitGraph`, which `listing.py` encodes incrementally.
 * `NodeMetrics`, whose values are a mapping that the Prometheus format and `/events` share.
-* `AcquiredLock`, `AcquiredLocks` with its `Grant`, and `NodeStatus`, whose responses have another
-  field order.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from lock_manager.core.locks.views import Edge, LockView
 from lock_manager.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 
-class Grant(msgspec.Struct, kw_only=True):
+class Grant(msgspec.Struct, kw_only=True, omit_defaults=True):
     """One lock that was granted.
 
     Attributes:
@@ -38,49 +36,48 @@ class Grant(msgspec.Struct, kw_only=True):
     limit: int = 0
 
 
-class _AcquireResult(msgspec.Struct, kw_only=True):
-    """The fields that all responses to `POST /acquire` share.
+class AcquiredLock(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The response to an acquire of one lock.
 
     Attributes:
         status: Always `acquired`.
+        lock_name: The name of the lock. Example: "jobs"
+        lock_type: The mode in which the lock is held.
+        fencing_token: The token to pass to the protected resource. Example: 42
+        permits: The permits that the client holds. Present only for a semaphore. Example: 1
+        limit: The total number of permits. Present only for a semaphore. Example: 3
         client_id: The client that holds the locks. Example: "worker-1"
         expires_in_ms: The time until the first lease expires, or null without a lease.
             Example: 10000
     """
 
     status: Literal["acquired"]
-    client_id: str
-    expires_in_ms: int | None
-
-
-class AcquiredLock(_AcquireResult, kw_only=True):
-    """The response to an acquire of one lock.
-
-    Attributes:
-        lock_name: The name of the lock. Example: "jobs"
-        lock_type: The mode in which the lock is held.
-        fencing_token: The token to pass to the protected resource. Example: 42
-        permits: The permits that the client holds. Present only for a semaphore. Example: 1
-        limit: The total number of permits. Present only for a semaphore. Example: 3
-    """
-
     lock_name: str
     lock_type: LockType
     fencing_token: int
     permits: int = 0
     limit: int = 0
+    client_id: str
+    expires_in_ms: int | None
 
 
-class AcquiredLocks(_AcquireResult, kw_only=True):
+class AcquiredLocks(msgspec.Struct, kw_only=True):
     """The response to an acquire of several locks.
 
     Attributes:
+        status: Always `acquired`.
         locks: The locks, in the order of the request.
         fencing_token: The highest token among the locks. Example: 42
+        client_id: The client that holds the locks. Example: "worker-1"
+        expires_in_ms: The time until the first lease expires, or null without a lease.
+            Example: 10000
     """
 
+    status: Literal["acquired"]
     locks: list[Grant]
+    client_id: str
     fencing_token: int
+    expires_in_ms: int | None
 
 
 class ReleaseResult(msgspec.Struct):
@@ -276,14 +273,14 @@ class NodeStatus(msgspec.Struct):
             Example: ["The disk that holds data/node1 is full"]
     """
 
-    id: str
     state: Literal["LEADER", "FOLLOWER", "CANDIDATE"]
     term: int
-    leader_id: str | None
-    leader: str | None
     commit_index: int
     last_index: int
     snapshot_index: int
+    id: str
+    leader_id: str | None
+    leader: str | None
     applied_index: int
     cluster_time_ms: int
     locks: int

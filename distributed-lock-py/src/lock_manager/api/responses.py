@@ -8,6 +8,9 @@ import msgspec
 
 from lock_manager.api.backup import RestoreResult
 from lock_manager.api.response_schemas import (
+    AcquiredLock,
+    AcquiredLocks,
+    Grant,
     KeepaliveResult,
     ReleaseCount,
     ReleaseResult,
@@ -136,27 +139,33 @@ def awaiting_restore_error() -> ApiError:
     )
 
 
-def _acquired_body(reply: Acquired) -> dict[str, object]:
-    common_fields = {
-        "client_id": reply.client_id,
-        "fencing_token": reply.fencing_token,
-        "expires_in_ms": reply.expires_in_ms,
-    }
+def _acquired_body(reply: Acquired) -> AcquiredLock | AcquiredLocks:
     if len(reply.locks) == 1:
-        return {"status": "acquired", **_grant_fields(reply.locks[0]), **common_fields}
-    return {
-        "status": "acquired",
-        "locks": [_grant_fields(grant) for grant in reply.locks],
-        **common_fields,
-    }
+        grant = reply.locks[0]
+        return AcquiredLock(
+            status="acquired",
+            lock_name=grant.lock_name,
+            lock_type=grant.lock_type,
+            fencing_token=reply.fencing_token,
+            permits=grant.permits if grant.limit else 0,
+            limit=grant.limit,
+            client_id=reply.client_id,
+            expires_in_ms=reply.expires_in_ms,
+        )
+    return AcquiredLocks(
+        status="acquired",
+        locks=[_grant_body(grant) for grant in reply.locks],
+        client_id=reply.client_id,
+        fencing_token=reply.fencing_token,
+        expires_in_ms=reply.expires_in_ms,
+    )
 
 
-def _grant_fields(grant: Granted) -> dict[str, object]:
-    fields: dict[str, object] = {
-        "lock_name": grant.lock_name,
-        "lock_type": grant.lock_type,
-        "fencing_token": grant.fencing_token,
-    }
-    if grant.limit:
-        fields |= {"permits": grant.permits, "limit": grant.limit}
-    return fields
+def _grant_body(grant: Granted) -> Grant:
+    return Grant(
+        lock_name=grant.lock_name,
+        lock_type=grant.lock_type,
+        fencing_token=grant.fencing_token,
+        permits=grant.permits if grant.limit else 0,
+        limit=grant.limit,
+    )

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Literal
 
 from msgspec import UNSET
 
-from lock_manager.api.response_schemas import MemberStatus
+from lock_manager.api.response_schemas import MemberStatus, NodeStatus
 from lock_manager.config import Config
 from lock_manager.core.raft import (
     Role,
@@ -23,6 +24,13 @@ from lock_manager.storage import Store
 from lock_manager.storage.snapshots import SnapshotManager
 from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+
+_STATE_NAMES: Mapping[Role, Literal["LEADER", "FOLLOWER", "CANDIDATE"]] = {
+    Role.LEADER: "LEADER",
+    Role.FOLLOWER: "FOLLOWER",
+    Role.PRE_CANDIDATE: "CANDIDATE",
+    Role.CANDIDATE: "CANDIDATE",
+}
 
 
 class NodeMonitor:
@@ -60,25 +68,29 @@ class NodeMonitor:
         self._metrics = metrics
         self.links: PeerTransport | None = None
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> NodeStatus:
         """Return the body of `GET /status`."""
         leader_id, leader = self._directory.leader(self._core.configuration, self._core.leader_id)
         connected = self.links.connected if self.links is not None else frozenset()
-        return {
-            **raft_status(self._core),
-            "id": self._config.node_id,
-            "leader_id": leader_id,
-            "leader": leader,
-            "applied_index": self._state.index,
-            "cluster_time_ms": self._state.cluster_ms(),
-            "locks": len(self._state.machine.table.locks),
-            "waiters": len(self._state.machine.table.waiters),
-            "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
-            "classroom": self._config.classroom,
-            "directory": self._lifecycle.status(),
-            "repair": self._repair.describe(),
-            "disk_warnings": self._disk.warnings(),
-        }
+        return NodeStatus(
+            state=_STATE_NAMES[self._core.role],
+            term=self._core.term,
+            commit_index=self._core.commit_index,
+            last_index=self._core.last_index,
+            snapshot_index=self._core.snapshot_index,
+            id=self._config.node_id,
+            leader_id=leader_id,
+            leader=leader,
+            applied_index=self._state.index,
+            cluster_time_ms=self._state.cluster_ms(),
+            locks=len(self._state.machine.table.locks),
+            waiters=len(self._state.machine.table.waiters),
+            peers=peer_status(self._core, self._directory, connected | {self._config.position}),
+            classroom=self._config.classroom,
+            directory=self._lifecycle.status(),
+            repair=self._repair.describe(),
+            disk_warnings=self._disk.warnings(),
+        )
 
     def peer_urls(self) -> dict[str, str]:
         """Return the URLs of the other members, by name."""
@@ -136,17 +148,6 @@ class NodeMonitor:
         peer_warnings = self.links.peer_warnings() if self.links is not None else []
         unlisted = unlisted_member_warnings(self._config, self._core.configuration)
         return [*self._disk.warnings(), *peer_warnings, *unlisted]
-
-
-def raft_status(core: RaftCore) -> dict[str, object]:
-    """Return the node's role, term and log indexes."""
-    return {
-        "state": "CANDIDATE" if core.role is Role.PRE_CANDIDATE else core.role.name,
-        "term": core.term,
-        "commit_index": core.commit_index,
-        "last_index": core.last_index,
-        "snapshot_index": core.snapshot_index,
-    }
 
 
 def peer_status(

@@ -258,7 +258,7 @@ async def test_large_snapshot_is_restored_incrementally_and_atomically(
     monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # One step per iteration.
     single_node.start()
     iterations = 0
-    while single_node.node.monitor.status()["applied_index"] == 0:
+    while single_node.node.monitor.status().applied_index == 0:
         assert single_node.node.monitor.not_ready_reason() is not None
         assert not single_node.node.service.state_and_time()[0].table.locks
         iterations += 1
@@ -282,8 +282,8 @@ async def test_reply_waits_for_backlog_to_be_applied(
     node = single_node.node
     empty_batches = [encode_batch(Batch(0)) for _ in range(50)]
     node._core.propose(empty_batches)
-    initial_applied_index = node.monitor.status()["applied_index"]
+    initial_applied_index = node.monitor.status().applied_index
     reply = await execute(node, acquire("ann"))
     assert isinstance(reply, Acquired)
     await node.service.confirm_read()
-    assert node.monitor.status()["applied_index"] >= initial_applied_index + 51
+    assert node.monitor.status().applied_index >= initial_applied_index + 51
