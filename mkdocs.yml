@@ -77,54 +77,76 @@ nav:
       - Bahasa Indonesia:
           - Ikhtisar: README.id.md
           - Tur: LEARN.id.md
-  - How-to guides:
-      - The Python clients: docs/clients.md
-      - The commands: docs/commands.md
-      - Recipes: recipes/README.md
+  - Contents: docs/README.md
+  - Using:
+      - All services:
+          - Python clients: docs/clients.md
+          - Client failover: docs/client-failover.md
+          - Tasks, threads and forks: docs/client-concurrency.md
+          - Commands: docs/commands.md
+          - HTTP conventions: docs/http.md
+          - Recipes: recipes/README.md
+          - Testing your program: testkit/README.md
       - Lock manager:
           - Python: distributed-lock-py/docs/python.md
+          - Owners: distributed-lock-py/docs/owners.md
           - Command: distributed-lock-py/docs/command.md
           - HTTP: distributed-lock-py/docs/http.md
-          - Operating: distributed-lock-py/docs/operating.md
-          - Dashboard: distributed-lock-py/docs/dashboard.md
       - Queue:
           - Python: queue-py/docs/python.md
           - HTTP: queue-py/docs/http.md
-          - Declaring queues: queue-py/docs/queues.md
+          - Managing queues: queue-py/docs/queues.md
           - Topics: queue-py/docs/topics.md
-          - Backup and restore: queue-py/docs/backup.md
-          - Operating: queue-py/docs/operating.md
-          - Dashboard: queue-py/docs/dashboard.md
           - Coming from SQS: queue-py/docs/coming-from-sqs.md
       - Cache:
           - Python: cache-py/docs/python.md
           - Near cache: cache-py/docs/near-cache.md
           - Django and Flask: cache-py/docs/web-frameworks.md
           - HTTP: cache-py/docs/http.md
-          - Operating: cache-py/docs/operating.md
-          - Dashboard: cache-py/docs/dashboard.md
       - Secure store:
           - Python: secure-app-py/docs/python.md
           - Command: secure-app-py/docs/command.md
           - Tokens and login: secure-app-py/docs/tokens.md
+          - Policies: secure-app-py/docs/policies.md
           - HTTP: secure-app-py/docs/http.md
-          - Operating: secure-app-py/docs/operating.md
-          - Dashboard: secure-app-py/docs/dashboard.md
           - Coming from Vault: secure-app-py/docs/coming-from-vault.md
-      - Deployment:
-          - deploy/README.md
-          - Containers: deploy/containers.md
-          - Monitoring: deploy/monitoring.md
-          - Runbook: deploy/runbook.md
+  - Operating:
+      - Set up:
           - Three machines: deploy/machines.md
+          - Containers: deploy/containers.md
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md
-          - Addresses and members: docs/members.md
+      - Monitor:
+          - Health, metrics and logs: deploy/monitoring.md
+          - Dashboards: docs/dashboards.md
+      - Maintain:
+          - Restart: docs/restarting.md
+          - Upgrade: docs/upgrading.md
+          - Back up and restore: docs/backups.md
+          - Add, remove or replace a node: docs/members.md
+          - Addresses: docs/addresses.md
+      - Diagnose:
+          - Runbook: deploy/runbook.md
+          - Troubleshooting: docs/troubleshooting.md
+      - Recover:
+          - Slow or full disk: docs/disks.md
           - Data directories: docs/data-directories.md
+          - Lost majority: docs/lost-majority.md
           - Clocks: docs/clocks.md
-      - Testing your program: testkit/README.md
-      - Rehearsing production: testkit/rehearsal/README.md
+      - Lock manager: distributed-lock-py/docs/operating.md
+      - Queue:
+          - Differences: queue-py/docs/operating.md
+          - Backups: queue-py/docs/backup.md
+      - Cache:
+          - Differences: cache-py/docs/operating.md
+          - Backing stores: cache-py/docs/stores.md
+      - Secure store:
+          - Differences: secure-app-py/docs/operating.md
+          - Failover: secure-app-py/docs/failover.md
+          - Keys and certificates: secure-app-py/docs/keys.md
+          - Audit log: secure-app-py/docs/audit.md
+          - Production checklist: secure-app-py/docs/checklist.md
   - Reference:
       - Lock manager:
           - Guarantees: distributed-lock-py/docs/guarantees.md
@@ -132,7 +154,6 @@ nav:
           - HTTP API: reference/lock/http.md
           - Flags and subcommands: reference/lock/command.md
           - Metrics: reference/lock/metrics.md
-          - Speed: distributed-lock-py/docs/speed.md
       - Queue:
           - Guarantees: queue-py/docs/guarantees.md
           - Python API: reference/queue/python.md
@@ -156,9 +177,11 @@ nav:
           - Speed: secure-app-py/docs/speed.md
           - ASVS checklist: secure-app-py/docs/asvs.md
       - Speed: docs/speed.md
+      - Measured outages: docs/outages.md
       - Sizing: docs/sizing.md
       - pytest fixtures: reference/fixtures.md
       - Glossary: docs/glossary.md
+      - Upgrade notes: docs/upgrade-notes.md
       - Changelog: CHANGELOG.md
   - Design:
       - Architecture: docs/architecture.md
@@ -168,9 +191,11 @@ nav:
       - Secure store: secure-app-py/DESIGN.md
       - Testing the cache: cache-py/docs/testing.md
       - Shared code: nodekit/README.md
+      - Rehearsing production: testkit/rehearsal/README.md
       - Contributing: CONTRIBUTING.md
       - Security policy: SECURITY.md
 
-# Notes for contributors, which other pages link to.
+# Notes for contributors and on directories, which other pages link to.
 not_in_nav: |
   tests/
+  /deploy/README.md

@@ -4,7 +4,7 @@ A service that is started alone uses HTTP ports from 8000. When all four are sta
 ports of the queue, the cache and the secure store are 100, 200 and 300 higher. The lock manager's
 Raft ports are 1000 below its HTTP ports. The PORT_BASE environment variable moves all ports.
 
-The flags are the ones shown in docs/running.md. nodekit's `cli/layouts.py` builds them.
+The flags are the ones in the services' READMEs. nodekit's `cli/layouts.py` builds them.
 """
 
 from __future__ import annotations

@@ -134,7 +134,7 @@ def test_store_run_passes_secrets_but_not_token(
 def test_examples_in_commands_manual(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    script = "\n".join(command for command, _ in shell_commands("docs/commands.md"))
+    script = "\n".join(command for command, _ in shell_commands("docs/commands.md", "Examples"))
     output = installation.run("bash", "-ec", script, env=cluster_env).splitlines()
     assert {"on one machine only", "cat.png", "pictures.dead  0", "s3cret"} <= set(output)
 

@@ -68,7 +68,7 @@ def _is_for_both_shells(block: CodeBlock) -> bool:
     """Return whether a bash block starts nodes manually, which must also work in PowerShell."""
     return (
         block.language in SHELL_LANGUAGES
-        and block.page.endswith(("README.md", "running.md"))
+        and block.page.endswith("README.md")
         and re.fullmatch(r"(cd .*\n|pip .*\n)*(python main\.py [^#$\n]*\n)+", block.text)
         is not None
     )

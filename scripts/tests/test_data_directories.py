@@ -67,7 +67,8 @@ async def test_manual(tmp_path):
         assert code == 0, output
         assert not expected or matches_example(output, expected), output
 
-    check_stop, *doctor_examples = shell_commands("docs/data-directories.md")
+    (check_stop,) = shell_commands("docs/restarting.md")
+    doctor_examples = shell_commands("docs/data-directories.md")
     async with service_cluster("lock", ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
         await wait_safe_to_stop("lock", cluster, 1)
         await run_example(*check_stop)

@@ -26,6 +26,7 @@ LOOKS_LIKE_COMMAND = re.compile(
 # Sections that are tested elsewhere, as (page, heading). An empty heading means the whole page.
 TESTED_ELSEWHERE = {
     ("distributed-lock-py/docs/operating.md", ""): "the lock manager's test_operating.py",
+    ("docs/lost-majority.md", "Lock manager"): "the lock manager's test_operating.py",
     ("distributed-lock-py/docs/http.md", "A complete election"): "test_lock_manuals.py",
     ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
 }

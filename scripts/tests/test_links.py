@@ -55,22 +55,7 @@ def test_readme_images_exist(page: str) -> None:
 
 
 def test_operating_pages_share_their_headings() -> None:
-    """A task has the same anchor in each service, so that links differ only in the directory."""
-    tasks = {
-        "set-up-a-cluster",
-        "check-health",
-        "replace-a-node",
-        "move-a-node",
-        "upgrade",
-        "back-up-and-restore",
-        "manage-tokens",
-        "renew-a-certificate",
-        "recover-from-a-lost-majority",
-        "troubleshooting",
-        "commands-and-flags",
-    }
+    """A topic has the same anchor in each service, so that links differ only in the directory."""
+    topics = {"health", "members", "repair-and-salvage", "troubleshooting"}
     for service in ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py"):
-        anchors = heading_anchors(ROOT / service / "docs" / "operating.md")
-        assert tasks <= anchors, service
-        if service != "secure-app-py":  # The store has at most two nodes.
-            assert {"add-a-node", "remove-a-node"} <= anchors, service
+        assert topics <= heading_anchors(ROOT / service / "docs" / "operating.md"), service

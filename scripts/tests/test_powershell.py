@@ -126,7 +126,10 @@ def test_powershell_examples_in_manuals(
     root, port_base = real_services.root, real_services.port_base
     results, python_calls = run_blocks(PWSH, argument_passing, root, port_base, tmp_path)
     blocks = collect_blocks()
-    assert len(blocks) >= 15
+    pages = [block.location.partition(":")[0] for block in blocks]
+    assert {"docs/running.md", "docs/windows.md"} <= set(pages)
+    for service in ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py"):
+        assert pages.count(f"{service}/README.md") == 2  # The start commands and the requests.
     for block in blocks:
         result = results[block.location]
         assert result["error"] is None, (block.location, result)

@@ -1,12 +1,12 @@
 """Run the shell examples of the top-level manuals exactly as they are written."""
 
 import shlex
+from pathlib import Path
 
 import pytest
 
 from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
 from scripts.tests.manual_pages import python_program, shell_lines
-from scripts.tests.manual_runner import ManualRunner
 from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT
 
@@ -19,22 +19,19 @@ def checkout(tmp_path_factory):
         yield checkout
 
 
-def test_readme_walkthrough_and_lock_example(checkout):
+def test_readme_scripts_and_lock_example(checkout):
     start, demo, test, stop, compose = shell_lines("README.md")
     assert shell_lines("README.id.md") == [start, demo, test, stop, compose]
     # test_containers.py runs this command.
     assert [compose] == shell_lines("deploy/containers.md", "Start all four clusters")
     # On a busy machine, the default lease could expire and turn a documented hit into a miss.
     checkout.shell(start, MESI_CACHE_LEASE_MS="6000")
-    assert "INVALIDATE key=nama-kota S->I" in checkout.run_examples(
-        "docs/running.md", "The walkthrough"
-    )
     code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
     output = checkout.shell(f"python -c {code}", PYTHONPATH="distributed-lock-py/src")
     assert output.splitlines() == [
-        "write with fencing token 2",
+        "write with fencing token 1",
         "both are held",
-        "fencing token 4",
+        "fencing token 3",
         "shipping 42",
         "the leader is http://10.0.0.7:9000",
         "no leader",
@@ -53,17 +50,13 @@ def test_port_base_example(checkout):
 
 
 @pytest.mark.parametrize("service", MAIN_FILES)
-async def test_starting_nodes_manually(service, tmp_path):
-    directory = (ROOT / MAIN_FILES[service]).parent
-    section = "\n".join(shell_lines("docs/running.md", "Starting nodes manually"))
-    block = section.split(f"cd {directory.relative_to(ROOT)}\n")[1].partition("\ncd ")[0]
-    install_command, *start_commands = block.splitlines()
-    assert (directory / install_command.removeprefix("pip install -r ")).is_file()
-    with ManualRunner(service, tmp_path) as runner:
-        for command in start_commands:
-            await runner.run(command)
-        await runner.wait_until_ready()
-        assert len(runner.nodes) == (2 if service == "secure" else 3)
+def test_service_readme_names_its_directory_and_requirements(service):
+    """test_service_manuals.py runs the README's other commands, but skips these two."""
+    main_file = Path(MAIN_FILES[service])
+    lines = shell_lines(f"{main_file.parts[0]}/README.md")
+    (install,) = (line for line in lines if line.startswith("pip "))
+    assert lines[0] == f"cd {main_file.parent.as_posix()}"
+    assert (ROOT / main_file.parent / install.removeprefix("pip install -r ")).is_file()
 
 
 def test_make_help_and_make_check(checkout):

@@ -1,10 +1,11 @@
-"""Run the commands on the queue's backup page as they are written."""
+"""Run the queue's backup commands as the manuals write them."""
 
 import shutil
 import sys
 
 import pytest
 
+from scripts.tests.manual_pages import shell_lines
 from scripts.tests.session_runner import SessionRunner
 
 pytestmark = [
@@ -17,12 +18,14 @@ pytestmark = [
 
 
 async def test_backup_and_restore(tmp_path):
+    _lock, back_up, *_store = shell_lines("docs/backups.md", "Back up")
+    _lock, load, _store = shell_lines("docs/backups.md", "Restore")
     with SessionRunner("queue", tmp_path) as runner:
         await runner.run_examples("queue-py/README.md", "Run it")
         await runner.run("""curl -d '{"queue":"saved","body":"a"}' 127.0.0.1:8000/produce""")
-        assert "Saved" in await runner.run_examples("queue-py/docs/backup.md", "Back up")
+        assert "Saved" in await runner.run(back_up)
         await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")
-        assert "Restored" in await runner.run_examples("queue-py/docs/backup.md", "Restore")
+        assert "Restored" in await runner.run(load)
         await runner.poll("curl 127.0.0.1:8000/queues/saved/peek", '"body":"a"')
         await runner.run_examples("queue-py/docs/backup.md", "Compress or encrypt a backup")
         await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")

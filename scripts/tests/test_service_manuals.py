@@ -14,7 +14,7 @@ import textwrap
 
 import pytest
 
-from scripts.tests.manual_pages import code_blocks, python_program, shell_commands
+from scripts.tests.manual_pages import code_blocks, python_program, shell_commands, shell_lines
 from scripts.tests.manual_runner import ManualRunner
 from scripts.tests.session_runner import SessionRunner
 from secure_store.client import SecureClient
@@ -46,7 +46,7 @@ async def test_queue_readme_clients_and_tokens(tmp_path):
         await run_consumer_examples(runner)
 
         create_token, hash_token, write_file, use_token = shell_commands(
-            "queue-py/docs/operating.md", "Manage tokens"
+            "deploy/tokens.md", "File format"
         )
         for step in (create_token, hash_token, write_file):
             await runner.run(*step)
@@ -85,10 +85,8 @@ async def test_queue_membership_changes(tmp_path):
         await runner.run_examples("queue-py/README.md", "Run it")
         await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
-        await runner.run_examples("queue-py/docs/operating.md", "Check health")
-        assert "--virtual_nodes" in await runner.run_examples(
-            "queue-py/docs/operating.md", "Commands and flags"
-        )
+        await runner.run_examples("deploy/monitoring.md", "Check a node over HTTP")
+        assert "--virtual_nodes" in await runner.run_examples("docs/commands.md", "Flags of a node")
         await runner.run(START_JOINING_NODE)
         await runner.run("message-queue join 127.0.0.1:8003 --url 127.0.0.1:8000")
         assert "nodeD" in await runner.run("curl 127.0.0.1:8000/ring")
@@ -98,9 +96,9 @@ async def test_queue_membership_changes(tmp_path):
         assert members.count("127.0.0.1:") == 3
         await runner.wait_for_membership("/ring", 5)
         await runner.stop("nodeD", "nodeB")
-        await runner.run_examples("queue-py/docs/operating.md", "Move a node")
+        await runner.run_examples("docs/addresses.md", "Move a node")
         await runner.stop(*INITIAL_NODES)
-        await runner.run_examples("queue-py/docs/operating.md", "Change all addresses")
+        await runner.run_examples("docs/addresses.md", "Move all nodes")
         await runner.poll("curl 127.0.0.1:9101/queues/durable/peek", '"body":"a"')
 
 
@@ -118,7 +116,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.wait_for_membership("/members", 5)
 
         await runner.stop("nodeD", "nodeB")
-        await runner.run_examples("cache-py/docs/operating.md", "Move a node")
+        await runner.run_examples("docs/addresses.md", "Move a node")
         await runner.poll("curl 127.0.0.1:9001/read?key=nama-kota", "Samarinda")
 
         runner.nodes["nodeC"].kill()
@@ -128,7 +126,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
             return all(len(json.loads(body)["peers_connected"]) == 1 for body in bodies)
 
         await until(is_failure_detected, poll_s=0.1)
-        await runner.run_examples("cache-py/docs/operating.md", "Replace a node")
+        await runner.run_examples("cache-py/docs/operating.md", "Lost members")
         await runner.poll("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
 
 
@@ -139,6 +137,7 @@ async def test_store_readme_with_openssl_certificate(tmp_path):
             await runner.run(*step)
         await wait_for_replica(runner, "https://127.0.0.1:8000")
         await runner.run_examples("secure-app-py/README.md", "First values")
+        await runner.run_examples("secure-app-py/docs/policies.md")
         await runner.run_examples("secure-app-py/docs/http.md")
 
 
@@ -201,46 +200,48 @@ async def test_store_operations_manual(tmp_path):
         SessionRunner("secure", tmp_path / "a") as machine_a,
         SessionRunner("secure", tmp_path / "b") as machine_b,
     ):
-        help_text = await machine_a.run_examples(
-            "secure-app-py/docs/operating.md", "Commands and flags"
-        )
+        help_text = await machine_a.run_examples("docs/commands.md", "Flags of a node")
         assert "--audit_keys" in help_text
-        assert "Examples:" in help_text
+        assert "Examples:" in await machine_a.run("python main.py token create --help")
         await set_up_pair(machine_a, machine_b)
-        report = await machine_a.run_examples("secure-app-py/docs/operating.md", "Check health")
+        report = await machine_a.run_examples("secure-app-py/docs/operating.md", "Health")
         assert report.endswith("intact\nok\n")
-        await machine_a.run_examples("secure-app-py/docs/operating.md", "Rotate the keys")
+        await machine_a.run_examples("secure-app-py/docs/keys.md", "Rotate the keys")
         await machine_a.run("mv master.key.old ..")
         await archive_audit_segment(machine_a)
-        await machine_a.run_examples("secure-app-py/docs/operating.md", "Back up and restore")
+        await back_up_and_restore(machine_a)
 
         await wait_for_replica(machine_a, "$A")
-        ((doctor_command, _),) = shell_commands(
-            "secure-app-py/docs/operating.md", "Production checklist"
-        )
+        ((doctor_command, _),) = shell_commands("secure-app-py/docs/checklist.md")
         report = await machine_a.run_admin_command(doctor_command, exit_code=1)
         failed_checks = set(re.findall(r"^FAIL +(\S+)", report, re.MULTILINE))
         assert failed_checks - {"disk"} == {"tls", "audit"}, (
             report
         )  # The disk check depends on the host.
 
-        await machine_a.run_examples("secure-app-py/docs/operating.md", "Promote the replica")
+        await machine_a.run_examples("secure-app-py/docs/failover.md", "Promote the replica")
         await machine_a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
         await salvage_and_move_audit_log(machine_a)
+
+
+async def back_up_and_restore(machine_a):
+    """Run the store's commands on the backup page, which follow those of the other services."""
+    _lock, _queue, *back_up = shell_lines("docs/backups.md", "Back up")
+    _lock, _queue, restore = shell_lines("docs/backups.md", "Restore")
+    for command in (*back_up, restore):
+        await machine_a.run(command.replace("secure-store", "python main.py"))
 
 
 async def salvage_and_move_audit_log(machine_a):
     """Run the manual's remedies for a damaged database and a full disk on a stopped node."""
     await machine_a.stop("a")
     await machine_a.run("(cd data/a; mkdir damaged-1; cp store.db* keyring.json damaged-1)")
-    await machine_a.run_examples("secure-app-py/docs/operating.md", "Recover from damaged files")
+    await machine_a.run_examples("secure-app-py/docs/operating.md", "Repair and salvage")
     verify = "python main.py backup --verify salvaged --master_key_file master.key"
     assert (await machine_a.run(verify)).startswith("ok: 1 keys")
 
     await machine_a.run("mkdir large")
-    for command, _ in shell_commands(
-        "secure-app-py/docs/operating.md", "Handle a slow or full disk"
-    ):
+    for command, _ in shell_commands("secure-app-py/docs/audit.md", "Move the log"):
         await machine_a.run(command.replace("/mnt/large", "large"))
     machine_a.restart("a", "--audit_file=large/audit/audit.log")
     await machine_a.poll(f'{CURL_AS_ADMIN} "$A/get?key=k"', '"value":1')
@@ -265,7 +266,9 @@ async def set_up_pair(machine_a, machine_b):
 
 async def archive_audit_segment(machine_a):
     """Archive a closed segment of the audit log, and run the manual's checks on the result."""
-    archive_command, *checks = shell_commands("secure-app-py/docs/operating.md", "Audit logs")
+    archive_command, *checks = shell_commands(
+        "secure-app-py/docs/audit.md", "Archive and verify the log"
+    )
     # Rotate the audit log manually, because the node itself does so only after 64 MiB.
     await machine_a.stop("a")
     await machine_a.run("cd data/a/audit; mv audit.log audit.log.000001; touch audit.log")

@@ -61,7 +61,7 @@ def format_outage(outage_s: float) -> str:
     """Return the text of a cell."""
     if math.isinf(outage_s):
         return "no recovery"
-    return f"{outage_s:.1f} s" if outage_s else "0"
+    return f"{outage_s:.1f} s" if outage_s else "< 1 s"
 
 
 def format_table(results: Mapping[Run, Result]) -> str:

@@ -1,7 +1,7 @@
 """A randomized simulation of real nodes and the shipped client.
 
 Applications use the cache while the machines and the network fail, and while an operator follows
-the procedures in docs/operating.md. The simulation checks that:
+the procedures in the manual. The simulation checks that:
 
 * Reads, writes, compare-and-sets, increments and deletes are linearizable.
 * No acknowledged write is lost, except where docs/guarantees.md allows it.

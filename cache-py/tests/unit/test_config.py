@@ -8,8 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from mesi_cache import config, server
-from mesi_cache.config import Config, ConfigError
-from mesi_cache.vendor.nodekit.config.settings import settings_table
+from mesi_cache.config import ConfigError
 
 WALKTHROUGH_FLAGS = [
     "--addr=127.0.0.1:8000",
@@ -100,8 +99,3 @@ def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> No
     with pytest.raises(ConfigError, match=message) as caught:
         config.parse(WALKTHROUGH_FLAGS + flags, {})
     assert "\n" not in str(caught.value)
-
-
-def test_manual_flag_table_is_up_to_date() -> None:
-    manual = Path(__file__).parents[2] / "docs" / "operating.md"
-    assert settings_table(Config) in manual.read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""A test that runs the commands of docs/operating.md against the README's cluster.
+"""A test that runs the manuals' operating commands against the README's cluster.
 
 The nodes start from data directories in the first storage format (see
 `unit/storage/test_formats.py`). Those directories were written by nodes at other addresses, so the
@@ -28,6 +28,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 SERVICE_DIR = Path(__file__).resolve().parents[2]
 FIXTURE = SERVICE_DIR / "tests" / "fixtures" / "first-format.zip"
+PAGES = (
+    SERVICE_DIR / "docs" / "operating.md",
+    SERVICE_DIR.parent / "docs" / "backups.md",
+    SERVICE_DIR.parent / "docs" / "lost-majority.md",
+)
 # The manuals' addresses. Real test ports have five digits.
 _ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")
 
@@ -135,8 +140,9 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     node1_url = "http://127.0.0.1:8000"
     start_commands = {f"node{i}": line for i, (_, line, _) in enumerate(readme_start_commands(), 1)}
     manual: dict[str, list[tuple[str, str]]] = {}
-    for heading, command, expected in parse_commands(SERVICE_DIR / "docs" / "operating.md"):
-        manual.setdefault(heading, []).append((command, expected))
+    for page in PAGES:
+        for heading, command, expected in parse_commands(page):
+            manual.setdefault(heading, []).append((command, expected))
 
     async def members() -> dict[str, dict[str, Any]]:
         """Return the members from the leader's status, by name."""
@@ -170,7 +176,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     assert original_tokens["leased-after"] == [22]
 
     assert await cluster.nodes["node2"].terminate() == 0
-    for command, expected in manual.pop("Move a node"):
+    for command, expected in manual.pop("One port or two"):
         start_commands["node2"] = command
         await cluster.run(command, expected)
     await until(lambda: is_caught_up_voter("node2", "127.0.0.1:8011"))
@@ -178,21 +184,21 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     cluster.wipe("node3")
     cluster.start(start_commands["node3"])
     await until(lambda: "the repair is complete" in cluster.nodes["node3"].output())
-    replace_commands = manual.pop("Replace a node")
+    replace_commands = manual.pop("Reuse the ID of a failed node")
     for command, expected in replace_commands:
         await cluster.run(command, expected)
     await until(lambda: is_caught_up_voter("node3"))
 
-    for command, expected in (*manual.pop("Add a node"), *manual.pop("Remove a node")):
+    for command, expected in manual.pop("Members"):
         if " remove " in command:
             await until(lambda: is_caught_up_voter("node4"))
         await cluster.run(command, expected)
     assert await cluster.nodes["node4"].wait() == 0
     assert await until(tokens) == original_tokens
 
-    take_backup, restore_backup = manual.pop("Back up and restore")
+    take_backup, restore_backup = manual.pop("Back up") + manual.pop("Restore")
     for command, expected in (
-        *manual.pop("Check health"),
+        *manual.pop("Health"),
         *manual.pop("Transfer leadership"),
         take_backup,
     ):
@@ -208,7 +214,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
             f"{url}/acquire", '{"lock_name":"exclusive","client_id":"x"}'
         )
         assert rejected["error"] == "No leader"
-    for command, expected in manual.pop("Recover from a lost majority"):
+    for command, expected in manual.pop("Lock manager"):  # In lost-majority.md.
         await cluster.run(command, expected)
     assert await until(tokens) == original_tokens
     await cluster.run(*replace_commands[1])

@@ -1,7 +1,7 @@
 """A randomized simulation of real nodes and the shipped client.
 
 Applications take locks while the machines and the network fail, and while an operator follows the
-procedures in docs/operating.md. The simulation checks that:
+procedures in the manual. The simulation checks that:
 
 * Conflicting holds never overlap, and fencing tokens increase, also across a restore.
 * A lease lasts for its whole duration, and then expires.

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from lock_manager.config import Address, Config, ConfigError, parse
-from lock_manager.vendor.nodekit.config.settings import settings_table
+from lock_manager.config import Address, ConfigError, parse
 
 README_FLAGS = {
     "--id": "node1",
@@ -88,11 +85,6 @@ def test_non_loopback_address_requires_secret() -> None:
     assert parse(argv(**changes), {"CLUSTER_SECRET": "s"}).cluster_secret.values == (b"s",)
     assert parse([*argv(**changes), "--insecure"], {}).cluster_secret is None
     assert "s3cret" not in repr(parse(argv(), {"CLUSTER_SECRET": "s3cret"}))
-
-
-def test_manual_contains_current_flag_table() -> None:
-    page = Path(__file__).parents[2] / "docs" / "operating.md"
-    assert settings_table(Config) in page.read_text(encoding="utf-8")
 
 
 def test_advertised_address_may_differ_from_listening_address() -> None:

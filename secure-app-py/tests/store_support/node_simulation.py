@@ -1,7 +1,7 @@
 """A randomized simulation of real nodes, the real witness and the shipped client.
 
 Applications use the pair while the machines and the network fail, and while an operator follows the
-procedures in docs/operating.md. The seed also chooses the replication mode, and whether the pair
+procedures in the manual. The seed also chooses the replication mode, and whether the pair
 has a witness. The simulation checks that:
 
 * The clients' history is linearizable, and both nodes end with every acknowledged write.

@@ -1,4 +1,4 @@
-"""The procedures in cache-py/docs/operating.md.
+"""The operating tasks in docs/README.md, for the cache.
 
 Every step leaves the first node at its first address, because only such a node can recover from a
 lost disk.

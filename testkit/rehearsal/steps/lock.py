@@ -1,4 +1,4 @@
-"""The procedures in distributed-lock-py/docs/operating.md."""
+"""The operating tasks in docs/README.md, for the lock manager."""
 
 from __future__ import annotations
 

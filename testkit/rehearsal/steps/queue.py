@@ -1,4 +1,4 @@
-"""The procedures in queue-py/docs/operating.md and queue-py/docs/backup.md."""
+"""The operating tasks in docs/README.md, for the queue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The procedures for nodes and their data in secure-app-py/docs/operating.md."""
+"""The operating tasks in docs/README.md, for the store's nodes and their data."""
 
 from __future__ import annotations
 
