@@ -15,19 +15,18 @@ import msgspec
 
 from message_queue.api import frames
 from message_queue.api.frames import AckItem
+from message_queue.api.responses import ONE_ACKED, error_response
 from message_queue.api.service import Service
 from message_queue.core.ids import message_id, parse_batch_receipt, parse_id, parse_ids
 from message_queue.core.operations import (
     MAX_BATCH,
     MAX_RUNS,
-    ONE_ACKED,
     QueuePatterns,
     Response,
     Run,
     Settle,
     SettleRuns,
     ack_statuses_decoder,
-    error_response,
     settled_runs_decoder,
 )
 from message_queue.core.placement.ring import PARTITIONS

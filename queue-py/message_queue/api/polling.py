@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from message_queue.api.responses import definite_failure
 from message_queue.api.service import Delivered, Service
-from message_queue.core.operations import Consume, Response, definite_failure
+from message_queue.core.operations import Consume, Response
 
 NODE_STOPPING: Final = definite_failure("Node is stopping")
 _NODE_LEFT: Final = definite_failure("Node has left the cluster")

@@ -2,7 +2,8 @@
 
 An operation addresses one queue, or messages of one partition. The API layer creates it, and any
 node can forward it to the leader unchanged. The `Response` already contains the status and the JSON
-body for the client, so a forwarding node does not parse or build anything.
+body for the client, so a forwarding node does not parse or build anything. The leader builds it
+outside the core, in `api/responses.py`.
 """
 
 from __future__ import annotations
@@ -526,16 +527,8 @@ def _with_tags(lsns: tuple[int, ...], tags: tuple[int, ...]) -> list[int]:
     return list(map(tag_lsn, lsns, tags)) if tags else list(lsns)
 
 
-ONE_ACKED: Final = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
-"""The prebuilt response for the common case of one successful ack."""
 ack_statuses_decoder: Final = msgspec.msgpack.Decoder(AckStatuses)
 settled_runs_decoder: Final = msgspec.msgpack.Decoder(SettledRuns)
-_json = msgspec.json.Encoder()
-
-
-def error_response(status: int, error: str, retry_after_s: int = 0, **details: object) -> Response:
-    """Build an error response whose JSON body contains `error` and `details`."""
-    return Response(status, _json.encode({"error": error, **details}), retry_after_s)
 
 
 # Forwarding between nodes
@@ -590,18 +583,3 @@ class ForwardCancel(Struct, frozen=True, array_like=True, tag=103):
 
 
 NodeMessage = Forward | ForwardResponse | ForwardCancel
-
-
-def unknown_outcome(error: str) -> Response:
-    """Build a 503 for an operation that may have taken effect, so a retry could apply it twice."""
-    return error_response(503, error, retry_after_s=1, definite=False)
-
-
-def has_unknown_outcome(response: Response) -> bool:
-    """Return whether an operation failed but may have taken effect."""
-    return response.status >= 500 and b'"definite":true' not in response.body
-
-
-def definite_failure(error: str, detail: str = "") -> Response:
-    """Build a 503 for an operation that certainly had no effect."""
-    return error_response(503, error, 1, definite=True, **({"detail": detail} if detail else {}))

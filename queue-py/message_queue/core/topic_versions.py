@@ -9,17 +9,10 @@ support them.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 from message_queue.core.delivery.topics import Topic
-from message_queue.core.operations import ConfigureTopic, Subscribe, definite_failure
+from message_queue.core.operations import ConfigureTopic, Subscribe
 from message_queue.core.topic_filter import parse_filter
-
-NOT_UPGRADED: Final = definite_failure(
-    "A node may run an earlier release",
-    "Body filters, cidr, wildcard and FifoThroughputScope=MessageGroup need all nodes to be "
-    "upgraded and running",
-)
 
 
 def needs_version_3(op: Subscribe | ConfigureTopic) -> bool:

@@ -29,6 +29,7 @@ from typing import Any, Protocol
 import msgspec
 
 from message_queue.api.moves import produce_leading
+from message_queue.api.responses import error_response, has_unknown_outcome
 from message_queue.core.delivery.acks import matches_any
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import (
@@ -39,15 +40,7 @@ from message_queue.core.delivery.message import (
     dead_letter_queue,
 )
 from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_id
-from message_queue.core.operations import (
-    NewMessage,
-    Operation,
-    QueuePatterns,
-    Redrive,
-    Response,
-    error_response,
-    has_unknown_outcome,
-)
+from message_queue.core.operations import NewMessage, Operation, QueuePatterns, Redrive, Response
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader
 

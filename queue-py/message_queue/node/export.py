@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
+from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.copies import logged_message_decoder
 from message_queue.core.delivery.inbox import TopicInbox
@@ -26,7 +27,6 @@ from message_queue.core.operations import (
     NewMessage,
     Response,
     TopicPosition,
-    definite_failure,
 )
 from message_queue.node.dead_letters import MovingLeader
 from message_queue.node.deferred_matching import MatchingSlice

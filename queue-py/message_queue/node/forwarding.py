@@ -15,6 +15,7 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
+from message_queue.api.responses import NOT_UPGRADED, definite_failure, unknown_outcome
 from message_queue.core.ids import tag_lsn, untag_lsn
 from message_queue.core.operations import (
     RESUME_ORDER,
@@ -37,12 +38,10 @@ from message_queue.core.operations import (
     Subscribe,
     Ticket,
     Version2Operation,
-    definite_failure,
     target_partition,
-    unknown_outcome,
 )
 from message_queue.core.placement.ring import stable_hash
-from message_queue.core.topic_versions import NOT_UPGRADED, needs_version_3
+from message_queue.core.topic_versions import needs_version_3
 
 MAX_FORWARDS = 20_000
 """Maximum number of forwarded operations in flight."""

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from message_queue.api.rendering import encode_json_list
+from message_queue.api.responses import format_topic
 from message_queue.core.operations import ListQueues, ListTopics, Operation, Response
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.node.fanout import Fanout
@@ -78,7 +79,7 @@ def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[ob
         return map(leader.queue_stats, leader.queue_names())
     topics = leader.fanout.topics
     return (
-        topics.describe(topic, queues=op.queues)
+        format_topic(topics.describe(topic, queues=op.queues))
         for topic in list(topics.by_name.values())
         if op.queues is None or not topic.subscribers.keys().isdisjoint(op.queues)
     )

@@ -15,17 +15,11 @@ from typing import Any, Protocol, assert_never
 
 import msgspec
 
+from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.clock import monotonic_ms
 from message_queue.config import Config
 from message_queue.core.messages import MAX_NODES, Member, Membership
-from message_queue.core.operations import (
-    ChangeRing,
-    Operation,
-    Response,
-    definite_failure,
-    error_response,
-    unknown_outcome,
-)
+from message_queue.core.operations import ChangeRing, Operation, Response
 from message_queue.core.placement.membership import (
     ChangeRejected,
     has_departed,

@@ -27,13 +27,23 @@ from message_queue.api.rendering import (
     render_messages,
     slice_of,
 )
+from message_queue.api.responses import (
+    NOT_UPGRADED,
+    error_response,
+    render,
+    render_optional,
+    unknown_outcome,
+)
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
-from message_queue.core.delivery.inbox import TopicInbox
+from message_queue.core.delivery.inbox import NoSpace, TopicInbox
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX, State
+from message_queue.core.delivery.results import (
+    NoSuchTopic,
+    Result,
+)
 from message_queue.core.delivery.revocations import Revocations
-from message_queue.core.delivery.topics import no_such_topic
 from message_queue.core.messages import DiskState
 from message_queue.core.operations import (
     MAX_RESPONSE_BYTES,
@@ -65,11 +75,9 @@ from message_queue.core.operations import (
     Subscribe,
     Transfer,
     Unsubscribe,
-    error_response,
-    unknown_outcome,
 )
 from message_queue.core.sequence_sets import Spans
-from message_queue.core.topic_versions import NOT_UPGRADED, needs_version_3, uses_version_3
+from message_queue.core.topic_versions import needs_version_3, uses_version_3
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover
@@ -245,15 +253,17 @@ class PartitionLeader:
             now_ms = node.cluster_ms()
             response = self._check_can_store()
             if response is None or is_all_duplicates(op, machine.dedupe_window, now_ms):
-                response = machine.produce(token, op, now_ms, node.wall_ms())
+                result = machine.produce(token, op, now_ms, node.wall_ms())
+                response = None if result is None else render(result)
         elif type(op) is Settle or type(op) is SettleRuns:
-            response = machine.settle(token, op)
+            result = machine.settle(token, op)
+            response = None if result is None else render(result)
         elif type(op) is Consume:
             return self._consume(PendingConsume(token, op, done))
         elif isinstance(op, Nack):
-            response = machine.nack(op, node.cluster_ms())
+            response = render(machine.nack(op, node.cluster_ms()))
         elif isinstance(op, Extend):
-            response = machine.extend(op, node.cluster_ms())
+            response = render(machine.extend(op, node.cluster_ms()))
         elif isinstance(op, Publish):
             self._publish(op, done)
             return None
@@ -298,16 +308,14 @@ class PartitionLeader:
     ) -> Response | None:
         """Start a less frequent operation. Return None if its response waits for a commit."""
         node, topics = self.node, self.fanout.topics
-        response = None
+        result: Result | None = None
         match op:
             case Transfer():
-                response = self.inbox.accept(
-                    token, op, node.cluster_ms(), node.wall_ms(), self._check_can_store()
-                )
+                return self._accept_transfer(token, op)
             case Revoke():
-                response = self._revoke(op)
+                return self._revoke(op)
             case Configure():
-                response = self.machine.configure(token, op)
+                result = self.machine.configure(token, op)
             case Purge():
                 if op.delete:
                     self.inbox.on_delete(op.queue)
@@ -317,12 +325,18 @@ class PartitionLeader:
             case DeleteTopic():
                 topics.delete(token, op)
             case Subscribe():
-                response = topics.subscribe(token, op)
+                result = topics.subscribe(token, op)
             case Unsubscribe():
                 topics.unsubscribe(token, op)
             case ShowTopic():
-                response = topics.show(op)
-        return response
+                result = topics.show(op)
+        return render_optional(result)
+
+    def _accept_transfer(self, token: int, op: Transfer) -> Response | None:
+        now_ms, wall_ms = self.node.cluster_ms(), self.node.wall_ms()
+        no_space = self._check_can_store()
+        result = self.inbox.accept(token, op, now_ms, wall_ms, has_space=no_space is None)
+        return no_space if isinstance(result, NoSpace) else render_optional(result)
 
     def _must_wait_for_upgrade(self, op: Subscribe | ConfigureTopic) -> bool:
         if self.node.all_peers_support(3) or not needs_version_3(op):
@@ -350,11 +364,11 @@ class PartitionLeader:
 
     def _publish(self, op: Publish, done: ResponseCallback) -> None:
         if (rejection := self.fanout.topics.check_publish(op)) is not None:
-            done(rejection)
+            done(render(rejection))
             return
         entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
         if entries is None:
-            done(no_such_topic(op.topic))
+            done(render(NoSuchTopic(op.topic)))
             return
         confirm = partial(self.fanout.confirm, op.topic, len(op.messages), entries, done)
         if entries:
@@ -592,11 +606,12 @@ class PartitionLeader:
             finished, machine.finished = machine.finished, []
             now_s = self._loop.time()
             observe = self.metrics.stored_ms.observe
-            for token, response in finished:
+            for token, result in finished:
                 waiter = self._awaiting_commit.pop(token, None)
                 if waiter is not None:
                     done, started_s = waiter
                     observe((now_s - started_s) * 1000)
+                    response = None if result is None else render(result)
                     if response is not None and response.status == 201:
                         self.metrics.produced += response.messages
                     done(response)

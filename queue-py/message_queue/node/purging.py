@@ -16,6 +16,7 @@ from functools import partial
 
 import msgspec
 
+from message_queue.api.responses import render_optional
 from message_queue.core.delivery.inbox import TopicInbox
 from message_queue.core.ids import lsn_to_wire
 from message_queue.core.operations import ListTopics, Purge, Response, ShowTopic
@@ -72,5 +73,7 @@ class Purger:
         pending = {item["queue"]: item["pending"] for item in description["subscriptions"]}
         end = tuple(description["end"])
         return await self._commit(
-            lambda token: self._inbox.skip(token, queue, topic, end, pending.get(queue, 0))
+            lambda token: render_optional(
+                self._inbox.skip(token, queue, topic, end, pending.get(queue, 0))
+            )
         )

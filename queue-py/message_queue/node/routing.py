@@ -38,6 +38,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.core.operations import (
     IN_ORDER,
     RESUME_ORDER,
@@ -53,10 +54,7 @@ from message_queue.core.operations import (
     Response,
     ResponseCallback,
     Revoke,
-    definite_failure,
-    error_response,
     target_partition,
-    unknown_outcome,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from message_queue.api.responses import error_response
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import (
     ChangeRing,
@@ -28,7 +29,6 @@ from message_queue.core.operations import (
     Redrive,
     Response,
     ShowQueue,
-    error_response,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics

@@ -11,6 +11,7 @@ from typing import cast
 
 import msgspec
 
+from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.api.routes import NAME, build_api
 from message_queue.api.service import Service
 from message_queue.api.stream import Streams
@@ -26,9 +27,6 @@ from message_queue.core.operations import (
     Produce,
     Response,
     Settle,
-    definite_failure,
-    error_response,
-    unknown_outcome,
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from message_queue.api.responses import error_response
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.ids import parse_id, unpack_lsn
 from message_queue.core.messages import (
@@ -36,7 +37,6 @@ from message_queue.core.operations import (
     Purge,
     Redrive,
     Response,
-    error_response,
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.replication import (

@@ -12,6 +12,7 @@ from unittest import mock
 import msgspec
 import pytest
 
+from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord
 from message_queue.core.operations import (
     DeleteTopic,
@@ -27,7 +28,6 @@ from message_queue.core.operations import (
     Subscription,
     Transfer,
     Unsubscribe,
-    definite_failure,
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.topic_filter import body_filter

@@ -26,5 +26,5 @@ The modules use these terms:
 
 Start with `message`, which defines the states of a message. `partition_queues` tracks those states
 for all queues of a partition. `machine` connects it to replication by turning operations into
-records and committed records into responses.
+records and committed records into `results`.
 """

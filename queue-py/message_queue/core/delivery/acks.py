@@ -1,34 +1,31 @@
-"""The evaluation of acks, nacks and extensions: which message an ID means, and what to respond."""
+"""The evaluation of acks, nacks and extensions: which message an ID means, and the verdict."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
-from functools import lru_cache
-from typing import assert_never
-
-import msgspec
 
 from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, EpochTags
-from message_queue.core.delivery.message import Verdict
+from message_queue.core.delivery.message import DONE, Verdict
 from message_queue.core.delivery.moved import MovedMessages
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from message_queue.core.ids import message_id, untag_lsn
+from message_queue.core.delivery.results import (
+    AckVerdicts,
+    AllAcked,
+    Result,
+)
+from message_queue.core.ids import untag_lsn
 from message_queue.core.operations import (
-    ONE_ACKED,
-    AckStatuses,
     QueuePatterns,
-    Response,
     Settle,
     SettledRuns,
     SettleRuns,
-    error_response,
 )
 
-AckResult = tuple[Response, list[tuple[int, int]]]
-"""The response to an ack, and the (first, last) spans of the messages that are now SETTLING."""
-_msgpack = msgspec.msgpack.Encoder()
+AckResult = tuple[Result, list[tuple[int, int]]]
+"""The result of an ack, and the (first, last) spans of the messages that are now SETTLING."""
+_ONE_ACKED = AllAcked(1)
 
 
 class AckHandler:
@@ -54,37 +51,33 @@ class AckHandler:
         return lsn if queue is None or matches_any(queue, patterns) else lsn + NEVER_ISSUED
 
     def settle_messages(self, op: Settle) -> AckResult:
-        """Ack individual messages. The response body is `AckStatuses`."""
+        """Ack individual messages."""
         queues, count = self._queues, len(op.lsns)
         if op.queues is None:
             lsns = list(map(self._tags.resolve, op.lsns))
         else:
             lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
         if count == len(op.receipts) and queues.settle_leased(lsns, op.receipts):
-            response = ONE_ACKED if count == 1 else _all_acked(count)
-            return response, [(lsn, lsn) for lsn in lsns]
-        statuses: list[int] = []
-        moved: list[int] = []
+            result = _ONE_ACKED if count == 1 else AllAcked(count)
+            return result, [(lsn, lsn) for lsn in lsns]
+        verdicts: list[tuple[Verdict, int]] = []
         settling: list[tuple[int, int]] = []
         for first, last, receipt in _group_by_receipt(lsns, op.receipts):
             for low, high, verdict in queues.settle_span(first, last, receipt, op.require_lease):
                 match self._refine(low, verdict):
                     case Verdict.DONE | Verdict.SETTLING:
-                        # A message that is already SETTLING is acked again, so that this response
+                        # A message that is already SETTLING is acked again, so that this result
                         # also waits for a commit.
-                        statuses += [200] * (high - low + 1)
+                        verdicts.append((DONE, high - low + 1))
                         settling.append((low, high))
-                    case Verdict.MOVED:
-                        moved.append(len(statuses))
-                        statuses.append(409)
                     case Verdict.UNKNOWN:
-                        statuses.append(200 if self._covers(low) else 404)
-                    case _:
-                        statuses += [409] * (high - low + 1)
-        return Response(200, _msgpack.encode(AckStatuses(tuple(statuses), tuple(moved)))), settling
+                        verdicts.append((DONE if self._covers(low) else Verdict.UNKNOWN, 1))
+                    case rejection:
+                        verdicts.append((rejection, high - low + 1))
+        return AckVerdicts(verdicts), settling
 
     def settle_runs(self, op: SettleRuns) -> AckResult:
-        """Ack whole deliveries. The response body is `SettledRuns`."""
+        """Ack whole deliveries."""
         overtaken: list[int] = []
         unknown: list[int] = []
         settling: list[tuple[int, int]] = []
@@ -113,7 +106,7 @@ class AckHandler:
             lsns[len(overtaken) :],
             tuple([tag for _, tag in failed]),
         )
-        return Response(200, _msgpack.encode(result)), settling
+        return result, settling
 
     def _refine(self, lsn: int, verdict: Verdict) -> Verdict:
         """Distinguish moved messages from others that are not held.
@@ -121,11 +114,6 @@ class AckHandler:
         Both of these verdicts always apply to a single message instead of a span.
         """
         return Verdict.MOVED if verdict is Verdict.UNKNOWN and lsn in self.moved else verdict
-
-
-@lru_cache(maxsize=64)
-def _all_acked(count: int) -> Response:
-    return Response(200, _msgpack.encode(AckStatuses((200,) * count)))
 
 
 def matches_any(queue: str, patterns: Sequence[str]) -> bool:
@@ -147,31 +135,3 @@ def _group_by_receipt(
         last = lsn
     if first >= 0:
         yield first, last, receipt
-
-
-def verdict_response(partition: int, lsn: int, verdict: Verdict, status: str) -> Response:
-    """Build the response to a nack or an extension. `status` is reported on success."""
-    match verdict:
-        case Verdict.DONE:
-            return Response(200, b'{"status":"%b"}' % status.encode())
-        case Verdict.OVERTAKEN:
-            return error_response(409, "Receipt overtaken by another delivery")
-        case Verdict.NOT_LEASED:
-            return error_response(409, "Message is not leased")
-        case Verdict.TOO_LONG:
-            return error_response(
-                400,
-                "Invalid field",
-                field="visibility_ms",
-                detail="a lease cannot exceed 12 h in total",
-            )
-        case Verdict.SETTLING:
-            return error_response(409, "Message is being settled")
-        case Verdict.MOVED:
-            return error_response(
-                409, "Message is being settled", detail="It is moving to another queue"
-            )
-        case Verdict.UNKNOWN:
-            return error_response(404, "Message not found", id=message_id(partition, lsn))
-        case _:
-            assert_never(verdict)

@@ -12,16 +12,16 @@ import msgspec
 from message_queue.core.delivery.copies import SEPARATOR, admit
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
-from message_queue.core.operations import (
-    MAX_BATCH,
-    NewMessage,
-    Produce,
-    Response,
-    Transfer,
-    definite_failure,
-    error_response,
+from message_queue.core.delivery.results import (
+    InvalidField,
+    Outcome,
+    QueueFull,
+    Result,
+    Transferred,
+    TransferSkipped,
 )
+from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
+from message_queue.core.operations import MAX_BATCH, NewMessage, Produce, Transfer
 from message_queue.core.replication import SetDraft
 
 POSITION_PREFIX: Final = "position/"
@@ -33,6 +33,10 @@ Position = tuple[int, int]
 position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
 _stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])
 _msgpack = msgspec.msgpack.Encoder()
+
+
+class NoSpace:
+    """A rejection of a transfer because the node has no space. The caller knows the reason."""
 
 
 class TopicInbox:
@@ -60,45 +64,45 @@ class TopicInbox:
         return unreadable
 
     def accept(
-        self, token: int, op: Transfer, now_ms: int, wall_ms: int, no_space: Response | None = None
-    ) -> Response | None:
+        self, token: int, op: Transfer, now_ms: int, wall_ms: int, *, has_space: bool
+    ) -> Result | NoSpace | None:
         """Store as many of the new messages as fit into the queue, together with their position.
 
-        Expired copies need no space, so even a full queue advances past them. `no_space` is the
-        error for new messages if the node cannot store any. The topic still receives the position
+        Expired copies need no space, so even a full queue advances past them. `has_space` is
+        False if the node cannot store any new messages. The topic still receives the position
         then, because a purge frees the topic's log only through it.
         """
         machine, key = self._machine, _key(op.queue, op.topic)
         if len(op.positions) != len(op.messages):
-            return error_response(400, "Invalid field", field="positions")
+            return InvalidField(field="positions")
         if key in self._uncommitted:
-            return definite_failure("An earlier transfer has not committed yet")
+            return Outcome.TRANSFER_PENDING
         lineage, position = self._positions.get(key, (op.lineage, 0))
         positions = list(map(lsn_from_wire, op.positions))
         start = bisect_right(positions, position) if lineage == op.lineage else 0
         free_slots = MAX_BATCH if op.ignores_limit else machine.free_slots(op.queue)
-        messages, end = self._admit_leading(op, start, 0 if no_space else free_slots, wall_ms)
+        messages, end = self._admit_leading(op, start, free_slots if has_space else 0, wall_ms)
         if end == start:
             if start:
-                return Response(200, _msgpack.encode(lsn_to_wire(position)))
-            if no_space is not None:
+                return TransferSkipped(position)
+            if not has_space:
                 self._rejected.add(key)
-                return no_space
-            # The queue is full. Offer it one message, so that `produce` builds the error response.
+                return NoSpace()
+            # The queue is full. Offer it one message, so that `produce` builds the rejection.
             messages = [op.messages[0]]
         if messages:
             produce = Produce(op.queue, tuple(messages), True, op.must_exist)
             rejection = machine.produce(0, produce, now_ms, wall_ms, op.ignores_limit)
             if rejection is not None:
-                if rejection.status == 429:
+                if isinstance(rejection, QueueFull):
                     self._rejected.add(key)
                 return rejection
             if op.must_exist:  # A message may have re-created the queue after a deletion.
                 machine.keep(op.queue)
         position = positions[end - 1]
-        response = Response(201, _msgpack.encode(lsn_to_wire(position)), messages=len(messages))
+        result = Transferred(position, len(messages))
         expired = Drop(DropReason.COPY_EXPIRED, op.queue, end - start - len(messages), op.topic)
-        self._store(token, response, key, (op.lineage, position), expired)
+        self._store(token, result, key, (op.lineage, position), expired)
         return None
 
     def _admit_leading(
@@ -138,21 +142,19 @@ class TopicInbox:
 
     def skip(
         self, token: int, queue: str, topic: str, position: Position, pending: int
-    ) -> Response | None:
+    ) -> Result | None:
         """Advance a queue to a position, past `pending` copies that it then never receives."""
         key = _key(queue, topic)
         lineage, lsn = self._uncommitted.get(key) or self._positions.get(key, (position[0], 0))
         if not pending:
-            return Response(200)
+            return Outcome.DONE
         if lineage == position[0]:  # A transfer may have passed the position meanwhile.
             position = lineage, max(lsn, position[1])
         purged = Drop(DropReason.COPY_PURGED, queue, pending, topic)
-        self._store(token, Response(200), key, position, purged)
+        self._store(token, Outcome.DONE, key, position, purged)
         return None
 
-    def _store(
-        self, token: int, response: Response, key: str, position: Position, drop: Drop
-    ) -> None:
+    def _store(self, token: int, result: Result, key: str, position: Position, drop: Drop) -> None:
         def finish() -> None:
             if self._uncommitted.get(key) is position:
                 del self._uncommitted[key]
@@ -165,14 +167,14 @@ class TopicInbox:
         self._rejected.discard(key)
         self._uncommitted[key] = position
         draft = SetDraft(key, _msgpack.encode((position[0], lsn_to_wire(position[1]))))
-        self._machine.change_setting(token, response, draft, on_commit=commit, on_reject=finish)
+        self._machine.change_setting(token, result, draft, on_commit=commit, on_reject=finish)
 
     def forget(self, queue: str, topic: str, position: Position) -> None:
         """Delete a position, unless a transfer has changed it since the caller read it."""
         key = _key(queue, topic)
         if self._positions.get(key) == position and key not in self._uncommitted:
             forget = partial(self._positions.pop, key, None)
-            self._machine.change_setting(0, Response(200), SetDraft(key, b""), on_commit=forget)
+            self._machine.change_setting(0, Outcome.DONE, SetDraft(key, b""), on_commit=forget)
 
     def on_delete(self, queue: str) -> None:
         """Forget a deleted queue's rejected transfers and its position in a restore."""

@@ -1,18 +1,18 @@
-"""The delivery machine, which turns operations into records and committed records into responses.
+"""The delivery machine, which turns operations into records and committed records into results.
 
 ```
 operation ──▶ produce, settle, ... ──▶ take_batch ──▶ replication ──▶ committed
                        │                                                  │
                        ▼                                                  ▼
-               immediate response                              response in `finished`
+               immediate result                                  result in `finished`
 ```
 
 A partition's leader creates one machine for each epoch. The machine performs no I/O.
 
-The caller passes a `token` with each operation that may need a commit. The response is either
+The caller passes a `token` with each operation that may need a commit. The result is either
 returned immediately or later appended to `finished` with that token. None in `finished` means that
 this node is no longer the leader and did nothing, so the caller can retry elsewhere. A token of 0
-means that no caller waits for a response.
+means that no caller waits for a result.
 
 A change is batched until the node calls `take_batch`, and then proposed until it has committed.
 A draft is a log entry that has no sequence number yet.
@@ -26,7 +26,7 @@ from itertools import chain
 
 import msgspec
 
-from message_queue.core.delivery.acks import AckHandler, verdict_response
+from message_queue.core.delivery.acks import AckHandler
 from message_queue.core.delivery.backlog import IndexChunk, IndexView
 from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_key
 from message_queue.core.delivery.drops import Drop, DropReason
@@ -54,12 +54,22 @@ from message_queue.core.delivery.proposals import (
     LsnSpans,
     MetaCache,
     ProduceBatch,
-    ProduceRequest,
     Proposal,
     PurgeProgress,
     RemovalBatch,
     SettingChange,
     single_spans,
+)
+from message_queue.core.delivery.results import (
+    Configured,
+    InvalidField,
+    LeaseVerdict,
+    NoSuchQueue,
+    Outcome,
+    Produced,
+    Purged,
+    QueueFull,
+    Result,
 )
 from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
@@ -69,11 +79,8 @@ from message_queue.core.operations import (
     Nack,
     Produce,
     Purge,
-    Response,
     Settle,
     SettleRuns,
-    error_response,
-    unknown_outcome,
 )
 from message_queue.core.replication import Draft, SetDraft
 
@@ -85,10 +92,7 @@ A replication batch never splits a `ProduceBatch`.
 """
 MARKS_PER_ENTRY = 2
 """Purging this many groups of dedupe marks takes about as long as purging one entry."""
-_CREATED = b'{"id":"%b","queue":%b,"status":"created"%b}'
-_OUTCOME_UNKNOWN = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
-_msgpack = msgspec.msgpack.Encoder()
 _settings_decoder = msgspec.json.Decoder(Settings)
 
 
@@ -127,8 +131,8 @@ class PartitionMachine:
         """The topics whose log or subscribers have changed. The node clears this set."""
         self.keep_bodies = True
         """Whether newly stored messages keep their bodies in memory."""
-        self.finished: list[tuple[int, Response | None]] = []
-        """The (token, response) of each completed operation. The node clears this list."""
+        self.finished: list[tuple[int, Result | None]] = []
+        """The (token, result) of each completed operation. The node clears this list."""
         self.grants: list[Grant] = []
         """The deliveries to waiting consumers. The node clears this list."""
         self.drops: list[Drop] = []
@@ -279,11 +283,11 @@ class PartitionMachine:
 
     def produce(
         self, token: int, op: Produce, now_ms: int, wall_ms: int, ignores_limit: bool = False
-    ) -> Response | None:
-        """Add messages to the next batch. Return a response only if they are rejected."""
+    ) -> Result | None:
+        """Add messages to the next batch. Return a result only if they are rejected."""
         queue = op.queue
         if op.must_exist and not self.queues.exists(queue):
-            return error_response(404, "No such queue", queue=queue)
+            return NoSuchQueue(queue)
         limit = self.queues.settings(queue).max_length
         if limit is not None and not ignores_limit:
             free_slots = self.free_slots(queue)
@@ -292,7 +296,7 @@ class PartitionMachine:
                 len(op.messages) > free_slots
                 and count_new(op, self.dedupe_window, now_ms) > free_slots
             ):
-                return error_response(429, "Queue is full", 1, queue=queue, max_length=limit)
+                return QueueFull(queue, limit)
         produce_batch = self._batched[-1] if self._batched else None
         if (
             type(produce_batch) is not ProduceBatch
@@ -317,21 +321,18 @@ class PartitionMachine:
             return MAX_BATCH
         return max(0, limit - self.queues.length(queue) - self._storing.get(queue, 0))
 
-    def settle(self, token: int, op: Settle | SettleRuns) -> Response | None:
-        """Acknowledge messages. Return the response now if nothing needs to be stored.
-
-        The response body is `AckStatuses` for a `Settle` and `SettledRuns` for a `SettleRuns`.
-        """
-        response, settling = (
+    def settle(self, token: int, op: Settle | SettleRuns) -> Result | None:
+        """Acknowledge messages. Return the result now if nothing needs to be stored."""
+        result, settling = (
             self._acks.settle_messages(op) if type(op) is Settle else self._acks.settle_runs(op)
         )
         if not settling:
-            return response
-        self._add_removal(token, settling, response)
+            return result
+        self._add_removal(token, settling, result)
         self.batched += len(settling) - 1  # One operation may combine several clients' acks.
         return None
 
-    def nack(self, op: Nack, now_ms: int) -> Response:
+    def nack(self, op: Nack, now_ms: int) -> LeaseVerdict:
         """Return a leased message to its queue."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         lsn = self._acks.resolve(op.lsn, op.queues)
@@ -340,24 +341,24 @@ class PartitionMachine:
         else:
             verdict = self.queues.nack(lsn, receipt, op.delay_ms, now_ms)
         self.collect()
-        return verdict_response(self.partition, op.lsn, verdict, "returned")
+        return LeaseVerdict(op, verdict)
 
-    def extend(self, op: Extend, now_ms: int) -> Response:
+    def extend(self, op: Extend, now_ms: int) -> LeaseVerdict:
         """Extend a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         lsn = self._acks.resolve(op.lsn, op.queues)
         verdict = self.queues.extend(lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
-        return verdict_response(self.partition, op.lsn, verdict, "extended")
+        return LeaseVerdict(op, verdict)
 
-    def configure(self, token: int, op: Configure) -> Response | None:
-        """Change the settings named in `op.changes`. Return a response only if they are invalid."""
+    def configure(self, token: int, op: Configure) -> Result | None:
+        """Change the settings named in `op.changes`. Return a result only if they are invalid."""
         new_settings = self.changed_settings(op)
-        if isinstance(new_settings, Response):
+        if isinstance(new_settings, InvalidField):
             return new_settings
-        response = Response(200, _json.encode({"queue": op.queue, "settings": new_settings}))
+        result = Configured(op.queue, new_settings)
         draft = SetDraft(SETTINGS_PREFIX + op.queue, _json.encode(new_settings))
-        self._add(SettingChange(token, response, draft, op.queue, new_settings))
+        self._add(SettingChange(token, result, draft, op.queue, new_settings))
         return None
 
     def keep(self, name: str) -> None:
@@ -366,8 +367,8 @@ class PartitionMachine:
         if not (queue.configured or queue.purges or self.pending_change(SETTINGS_PREFIX + name)):
             self.configure(0, Configure(name, b"{}"))
 
-    def changed_settings(self, op: Configure) -> Settings | Response:
-        """Return the settings that an operation would store, or an error response.
+    def changed_settings(self, op: Configure) -> Settings | InvalidField:
+        """Return the settings that an operation would store, or a rejection.
 
         They build on any uncommitted change, which would otherwise be undone.
         """
@@ -381,7 +382,7 @@ class PartitionMachine:
         try:
             return msgspec.convert({**msgspec.to_builtins(old_settings), **changes}, Settings)
         except msgspec.ValidationError as error:
-            return error_response(400, "Invalid field", detail=str(error))
+            return InvalidField(detail=str(error))
 
     def pending_change(self, key: str) -> SettingChange | None:
         """Return the latest uncommitted change to a setting, if any. O(proposals)."""
@@ -406,7 +407,7 @@ class PartitionMachine:
         )
 
     def _purge_slice(self, progress: PurgeProgress, now_ms: int) -> None:
-        """Batch the next slice of a purge. The last slice also carries the response."""
+        """Batch the next slice of a purge. The last slice also carries the result."""
         token, queue, groups = progress.token, progress.op.queue, progress.groups
         spans, backlog, budget = self.queues.purge(queue, progress.upto, SLICE_SIZE)
         count = sum([last + 1 - first for first, last in spans])
@@ -422,22 +423,17 @@ class PartitionMachine:
             removal.purging = progress
             return
         self.queues.end_purge(queue, now_ms)
-        status = "deleted" if progress.op.delete else "purged"
-        body = _json.encode({"status": status, "queue": queue, "messages": progress.messages})
+        result = Purged(queue, progress.messages, progress.op.delete)
         if progress.op.delete:
-            self._add(
-                SettingChange(
-                    token, Response(200, body), SetDraft(SETTINGS_PREFIX + queue, b""), queue
-                )
-            )
+            self._add(SettingChange(token, result, SetDraft(SETTINGS_PREFIX + queue, b""), queue))
         else:
-            removal.responses.append((token, Response(200, body)))
+            removal.results.append((token, result))
 
     def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
         """Remove messages that were moved to another queue, and the note about the move."""
         self._add_removal(0, single_spans(lsns), None)
         for draft in self._acks.moved.add(lsns):
-            self.change_setting(0, Response(200), draft)
+            self.change_setting(0, Outcome.DONE, draft)
         if note is not None:
             self.store_note(0, note, b"")
 
@@ -452,18 +448,18 @@ class PartitionMachine:
     def change_setting(
         self,
         token: int,
-        response: Response,
+        result: Result,
         draft: SetDraft,
         *,
         on_commit: Callable[[], object] | None = None,
         on_reject: Callable[[], object] | None = None,
     ) -> None:
         """Store a setting in the same atomic batch as the change that was made just before it."""
-        self._add(SettingChange(token, response, draft, on_commit=on_commit, on_reject=on_reject))
+        self._add(SettingChange(token, result, draft, on_commit=on_commit, on_reject=on_reject))
 
     def store_note(self, token: int, key: str, value: bytes) -> None:
         """Store a note for future leaders of the partition. An empty value deletes the note."""
-        self.change_setting(token, Response(200), SetDraft(key, value))
+        self.change_setting(token, Outcome.DONE, SetDraft(key, value))
 
     def record_drop(self, drop: Drop) -> None:
         """Pass a committed drop to the node, unless it is empty or concerns a topic's own log."""
@@ -475,7 +471,7 @@ class PartitionMachine:
         self.batched += 1
 
     def _add_removal(
-        self, token: int, spans: LsnSpans, response: Response | None, expired: Iterable[str] = ()
+        self, token: int, spans: LsnSpans, result: Result | None, expired: Iterable[str] = ()
     ) -> None:
         """Add spans to the pending removal, or start one. See `RemovalBatch.expired`."""
         item = self._batched[-1] if self._batched else None
@@ -485,7 +481,7 @@ class PartitionMachine:
         item.spans += spans
         item.expired += expired
         if token:
-            item.responses.append((token, response))
+            item.results.append((token, result))
         self.batched += 1
 
     # Time
@@ -576,9 +572,7 @@ class PartitionMachine:
             self.tags.is_proposed = True
             for draft in self.tags.drafts():
                 drafts.append(draft)
-                batched.append(
-                    SettingChange(0, Response(200), draft, on_reject=self.tags.on_reject)
-                )
+                batched.append(SettingChange(0, Outcome.DONE, draft, on_reject=self.tags.on_reject))
         return tuple(drafts), batched
 
     def on_proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
@@ -612,7 +606,7 @@ class PartitionMachine:
             self._finish(item, None)
 
     def on_committed(self, upto: int, now_ms: int) -> None:
-        """Apply the proposals that are committed up to `upto`, and queue their responses."""
+        """Apply the proposals that are committed up to `upto`, and queue their results."""
         self._committed_seq = upto
         proposed = self._proposed
         while proposed and proposed[0][0] <= upto:
@@ -625,9 +619,9 @@ class PartitionMachine:
                     self.queues.commit_purged(item.purged)
                 if item.expired or item.purged_count:
                     self._record_drops(item)
-                self.finished += item.responses
+                self.finished += item.results
                 if self.partial_purges:
-                    self.partial_purges -= {token for token, _ in item.responses}
+                    self.partial_purges -= {token for token, _ in item.results}
                 if item.purging is not None:
                     self.partial_purges.add(item.purging.token)
                     self._purge_slice(item.purging, now_ms)
@@ -638,7 +632,7 @@ class PartitionMachine:
                     self.queues.forget_queue(item.queue, now_ms)
                 elif item.on_commit is not None:
                     item.on_commit()
-                self._finish(item, item.response)
+                self._finish(item, item.result)
         self.collect()
 
     def _record_drops(self, removal: RemovalBatch) -> None:
@@ -648,23 +642,23 @@ class PartitionMachine:
             self.record_drop(Drop(DropReason.PURGED, *removal.purged_count))
 
     def _commit_produces(self, produce_batch: ProduceBatch, now_ms: int) -> None:
-        """Enqueue the messages of a committed batch, and respond."""
+        """Enqueue the messages of a committed batch, and report the result of each request."""
         self._release_storing(produce_batch)
         first = lsn = produce_batch.first_lsn
         for run in produce_batch.runs:
             self.queues.put_run(lsn, run.meta, run.bodies, self.keep_bodies, now_ms)
             lsn += len(run.bodies)
         self._report_if_topic_log(produce_batch.queue)
-        ids = ids_of(self.partition, self.tags.tagged(first), produce_batch.messages)
-        queue = _json.encode(produce_batch.queue)
+        batch_ids = ids_of(self.partition, self.tags.tagged(first), produce_batch.messages)
         for request in produce_batch.requests:
-            if request.token:
-                self.finished.append(
-                    (
-                        request.token,
-                        produce_response(self.partition, self.tags, queue, request, ids),
-                    )
-                )
+            if not request.token:
+                continue
+            ids = batch_ids[request.offset : request.offset + request.new_count]
+            if request.duplicates:
+                for index, mark in request.duplicates.items():
+                    ids.insert(index, id_bytes(self.partition, self.tags.tagged(mark.message_lsn)))
+            result = Produced(produce_batch.queue, ids, request.duplicates, request.batch)
+            self.finished.append((request.token, result))
 
     def _report_if_topic_log(self, queue: str) -> None:
         if queue.startswith(TOPIC_LOG_PREFIX):
@@ -685,24 +679,24 @@ class PartitionMachine:
         for item in self._batched:
             self._finish(item, None)
         for _, item in self._proposed:
-            self._finish(item, None if clean else _OUTCOME_UNKNOWN)
+            self._finish(item, None if clean else Outcome.UNKNOWN)
         self._batched.clear()
         self.batched = self.batched_bytes = 0
         self._proposed.clear()
 
-    def _finish(self, item: Proposal, response: Response | None) -> None:
-        """Give the same response to every operation that waits for a proposal."""
+    def _finish(self, item: Proposal, result: Result | None) -> None:
+        """Give the same result to every operation that waits for a proposal."""
         if type(item) is ProduceBatch:
             tokens = [request.token for request in item.requests]
         elif type(item) is RemovalBatch:
-            tokens = [token for token, _ in item.responses]
+            tokens = [token for token, _ in item.results]
             tokens += [item.purging.token] if item.purging is not None else []
         else:
             tokens = [item.token]
         for token in filter(None, tokens):
-            outcome_unknown = response is None and token in self.partial_purges
+            outcome_unknown = result is None and token in self.partial_purges
             self.partial_purges.discard(token)
-            self.finished.append((token, _OUTCOME_UNKNOWN if outcome_unknown else response))
+            self.finished.append((token, Outcome.UNKNOWN if outcome_unknown else result))
 
     def collect(self) -> None:
         """Collect grants and removals from `queues`. Call this after using `queues` directly."""
@@ -719,35 +713,3 @@ class PartitionMachine:
             self.dead_letters += [
                 removal.entry for removal in removals if removal.reason is EXHAUSTED
             ]
-
-
-# Responses
-
-
-def produce_response(
-    partition: int, tags: EpochTags, queue: bytes, request: ProduceRequest, batch_ids: list[bytes]
-) -> Response:
-    """Build the response to a committed produce request.
-
-    `queue` is the JSON-encoded queue name. `batch_ids` holds the IDs of all messages in the
-    request's `ProduceBatch`.
-    """
-    new_count, extra_fields = request.new_count, b""
-    if new_count == 1 and not (request.batch or request.duplicates):
-        return Response(201, _CREATED % (batch_ids[request.offset], queue, extra_fields), 0, 1)
-    ids = batch_ids[request.offset : request.offset + new_count]
-    if request.duplicates:
-        for position, mark in request.duplicates.items():
-            ids.insert(position, id_bytes(partition, tags.tagged(mark.message_lsn)))
-        if request.batch:
-            extra_fields = b',"duplicates":' + _json.encode(list(request.duplicates))
-        extra_fields += b',"duplicate":false' if new_count else b',"duplicate":true'
-    if request.batch:
-        text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (
-            b'","'.join(ids),
-            queue,
-            extra_fields,
-        )
-    else:
-        text = _CREATED % (ids[0], queue, extra_fields)
-    return Response(201 if new_count else 200, text, 0, new_count)

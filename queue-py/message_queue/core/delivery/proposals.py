@@ -1,7 +1,7 @@
 """Pending changes that the delivery machine batches and proposes for replication.
 
 Each proposal builds its drafts, which are log entries that have no sequence number yet, and stores
-the responses to send when those entries commit.
+the results to report when those entries commit.
 
 Consecutive produce requests for one queue are combined, and so are consecutive removals.
 """
@@ -26,12 +26,14 @@ from message_queue.core.delivery.message import (
     encode_meta,
     have_same_meta,
 )
+from message_queue.core.delivery.results import (
+    Result,
+)
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import (
     NewMessage,
     Produce,
     Purge,
-    Response,
 )
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
 from message_queue.core.sequence_sets import SequenceSet, Spans
@@ -95,7 +97,7 @@ class ProduceRequest(Struct, frozen=True, gc=False):
 
     token: int
     batch: bool
-    """Whether the response contains a list of IDs."""
+    """The value of `Produce.batch`."""
     offset: int
     """The index of the request's first new message within the batch."""
     new_count: int
@@ -216,8 +218,8 @@ class RemovalBatch(Struct, eq=False):
 
     spans: list[tuple[int, int]] = []
     """The (first, last) LSN spans. `drafts` sorts and merges them."""
-    responses: list[tuple[int, Response | None]] = []
-    """The (token, response) pairs to send on commit."""
+    results: list[tuple[int, Result | None]] = []
+    """The (token, result) pairs to report on commit."""
     purged: PurgedBacklog | None = None
     """Backlog messages that the same record removes."""
     purging: PurgeProgress | None = None
@@ -241,11 +243,11 @@ class RemovalBatch(Struct, eq=False):
 class SettingChange(Struct, frozen=True):
     """A change to a queue's settings or to another setting of the partition, such as a note.
 
-    `token` is 0 if no client awaits a response.
+    `token` is 0 if no client awaits a result.
     """
 
     token: int
-    response: Response
+    result: Result
     draft: SetDraft
     queue: str | None = None
     settings: Settings | None = None

@@ -29,12 +29,23 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from message_queue.core.delivery.copies import SEPARATOR, LoggedMessage
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import KEPT_KEY, TOPIC_LOG_PREFIX
+from message_queue.core.delivery.results import (
+    InvalidField,
+    NoSuchTopic,
+    Outcome,
+    Rejection,
+    Result,
+    SubscriptionChanged,
+    TooManySubscriptions,
+    TopicDeleted,
+    TopicDescription,
+)
 from message_queue.core.ids import lsn_from_wire
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -44,12 +55,10 @@ from message_queue.core.operations import (
     Publication,
     Publish,
     Purge,
-    Response,
     ShowTopic,
     Subscribe,
     Subscription,
     Unsubscribe,
-    error_response,
 )
 from message_queue.core.replication import SetDraft
 from message_queue.core.topic_filter import (
@@ -136,7 +145,7 @@ _attributes_decoder = msgspec.json.Decoder(dict[str, str])
 class PartitionTopics:
     """The topics of one partition. Changes take effect when they commit.
 
-    As in `PartitionMachine`, an operation returns its response, or None if the response will appear
+    As in `PartitionMachine`, an operation returns its result, or None if the result will appear
     in `finished` under the operation's token.
     """
 
@@ -185,8 +194,8 @@ class PartitionTopics:
         topic = self.by_name.get(op.topic) or Topic(op.topic)
         merged = {**topic.attributes, **op.attributes}
         attributes = {name: text for name, text in merged.items() if text is not None}
-        body = _json.encode(self.describe(replace(topic, attributes=attributes)))
-        self._store(token, Response(200, body), _key(op.topic), _json.encode(attributes))
+        result = self.describe(replace(topic, attributes=attributes))
+        self._store(token, result, _key(op.topic), _json.encode(attributes))
 
     def subscriber(self, topic: str, queue: str) -> Subscriber | None:
         """Return a queue's committed subscription to a topic, if any."""
@@ -196,36 +205,36 @@ class PartitionTopics:
         """Return whether a subscription has an uncommitted change."""
         return self._machine.pending_change(_key(topic, queue)) is not None
 
-    def check_subscribe(self, op: Subscribe) -> Response | None:
-        """Return an error response if a subscription cannot be stored."""
+    def check_subscribe(self, op: Subscribe) -> Rejection | None:
+        """Return a rejection if a subscription cannot be stored."""
         try:
             if op.subscription.filter is not None:
                 parse_filter(op.subscription.filter)
         except ValueError as error:
-            return error_response(400, "Invalid field", field="filter", detail=str(error))
+            return InvalidField(field="filter", detail=str(error))
         topic = self.by_name.get(op.topic)
         if topic is None:
-            return None if op.create_topic else no_such_topic(op.topic)
+            return None if op.create_topic else NoSuchTopic(op.topic)
         if op.queue not in topic.subscribers and len(topic.subscribers) >= MAX_SUBSCRIPTIONS:
-            return error_response(409, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
+            return TooManySubscriptions(MAX_SUBSCRIPTIONS)
         return None
 
-    def subscribe(self, token: int, op: Subscribe) -> Response | None:
+    def subscribe(self, token: int, op: Subscribe) -> Rejection | None:
         """Add or replace a subscription."""
         if (rejection := self.check_subscribe(op)) is not None:
             return rejection
         if op.topic not in self.by_name:
-            self._store(0, Response(200), _key(op.topic), b"{}")
+            self._store(0, Outcome.DONE, _key(op.topic), b"{}")
         existing = self.subscriber(op.topic, op.queue)
         since = self._machine.last_lsn if existing is None else existing.since
         value = _json.encode(_StoredSubscription(op.subscription, since))
-        response = _status_response("subscribed", topic=op.topic, queue=op.queue)
-        self._store(token, response, _key(op.topic, op.queue), value)
+        result = SubscriptionChanged(op.topic, op.queue, is_subscribed=True)
+        self._store(token, result, _key(op.topic, op.queue), value)
         return None
 
-    def _store(self, token: int, response: Response, key: str, value: bytes) -> None:
+    def _store(self, token: int, result: Result, key: str, value: bytes) -> None:
         self._machine.change_setting(
-            token, response, SetDraft(key, value), on_commit=partial(self._apply, key, value)
+            token, result, SetDraft(key, value), on_commit=partial(self._apply, key, value)
         )
 
     def unsubscribe(self, token: int, op: Unsubscribe) -> None:
@@ -240,9 +249,9 @@ class PartitionTopics:
                 )
                 self._machine.changed_topics.add(op.topic)
 
-        response = _status_response("unsubscribed", topic=op.topic, queue=op.queue)
+        result = SubscriptionChanged(op.topic, op.queue, is_subscribed=False)
         draft = SetDraft(_key(op.topic, op.queue), b"")
-        self._machine.change_setting(token, response, draft, on_commit=remove)
+        self._machine.change_setting(token, result, draft, on_commit=remove)
 
     def delete(self, token: int, op: DeleteTopic) -> None:
         """Remove a topic with its subscriptions, its log and its dedupe IDs."""
@@ -260,8 +269,8 @@ class PartitionTopics:
                 machine.store_note(0, PROGRESS_PREFIX + op.topic, b"")
             machine.purge(0, Purge(TOPIC_LOG_PREFIX + op.topic, delete=True), 0)
 
-        response = _status_response("deleted", topic=op.topic)
-        machine.change_setting(token, response, SetDraft(_key(op.topic), b""), on_commit=remove)
+        result = TopicDeleted(op.topic)
+        machine.change_setting(token, result, SetDraft(_key(op.topic), b""), on_commit=remove)
 
     def store_progress(self, topic: Topic) -> None:
         """Store the subscribers' positions if they have changed and a subscriber lags."""
@@ -281,8 +290,8 @@ class PartitionTopics:
 
     # Messages
 
-    def check_publish(self, op: Publish) -> Response | None:
-        """Return an error response if a batch is too large for its topic."""
+    def check_publish(self, op: Publish) -> Rejection | None:
+        """Return a rejection if a batch is too large for its topic."""
         topic = self.by_name.get(op.topic)
         if topic is None or len(op.messages) * len(topic.subscribers) <= MAX_COPIES:
             return None
@@ -290,7 +299,7 @@ class PartitionTopics:
         detail = (
             f"A batch for {count} subscriptions can have at most {MAX_COPIES // count} messages"
         )
-        return error_response(400, "Invalid field", field="messages", detail=detail)
+        return InvalidField(field="messages", detail=detail)
 
     def log_entries(self, op: Publish, now_ms: int) -> list[LogEntry] | None:
         """Return the entry for each message that has a subscriber, or None if there is no topic."""
@@ -315,17 +324,17 @@ class PartitionTopics:
                 entries.append(LogEntry(entry, len(queues), publication.provisional_id, position))
         return entries
 
-    def show(self, op: ShowTopic) -> Response:
-        """Return the response to a `ShowTopic`."""
+    def show(self, op: ShowTopic) -> Result:
+        """Return the result of a `ShowTopic`."""
         topic = self.by_name.get(op.topic)
         if topic is None:
-            return no_such_topic(op.topic)
+            return NoSuchTopic(op.topic)
         lineage, lsn = op.after
         after = lsn_from_wire(lsn) if lineage == self._machine.lineage else 0
         description = self.describe(topic, after, op.queues)
         if op.with_end:
-            description["end"] = self._machine.lineage, self._machine.committed_lsn
-        return Response(200, _json.encode(description))
+            return replace(description, end=(self._machine.lineage, self._machine.committed_lsn))
+        return description
 
     def pending(self, topic: Topic, subscriber: Subscriber, after: int = 0) -> int:
         """Return the length of the log after a subscriber's position, whatever its filter skips."""
@@ -334,38 +343,20 @@ class PartitionTopics:
 
     def describe(
         self, topic: Topic, after: int = 0, queues: Sequence[str] | None = None
-    ) -> dict[str, object]:
-        """Return a topic in the format of `GET /topics/{topic}`. See `ShowTopic`."""
+    ) -> TopicDescription:
+        """Return a snapshot of a topic. `ShowTopic` describes `after` and `queues`."""
         subscribers = topic.subscribers
         if queues is not None:
             subscribers = {queue: subscribers[queue] for queue in queues if queue in subscribers}
         subscriptions = [
-            {
-                "queue": queue,
-                **asdict(subscriber.options),
-                "attributes": {
-                    name: text
-                    for name, text in subscriber.options.attributes.items()
-                    if name != KEPT_KEY
-                },
-                "pending": self.pending(topic, subscriber, after),
-            }
+            (queue, subscriber.options, self.pending(topic, subscriber, after))
             for queue, subscriber in sorted(subscribers.items())
         ]
-        return {"topic": topic.name, "attributes": topic.attributes, "subscriptions": subscriptions}
-
-
-def no_such_topic(topic: str) -> Response:
-    """Build the response for a topic that does not exist."""
-    return error_response(404, "No such topic", topic=topic)
+        return TopicDescription(topic.name, topic.attributes, subscriptions)
 
 
 def _key(topic: str, queue: str = "") -> str:
     return f"{TOPIC_PREFIX}{topic}{SEPARATOR}{queue}" if queue else TOPIC_PREFIX + topic
-
-
-def _status_response(status: str, **fields: str) -> Response:
-    return Response(200, _json.encode({"status": status, **fields}))
 
 
 def _join(queues: Sequence[str]) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery.in_flight import Leased, flatten_entries, receipts_of
 from message_queue.core.delivery.machine import SETTINGS_PREFIX, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, Receipt, decode_meta
@@ -114,10 +115,10 @@ class DeliveryNode(SimNode):
 
     def send_responses(self, machine: PartitionMachine) -> None:
         finished, machine.finished = machine.finished, []
-        for token, response in finished:
+        for token, result in finished:
             reply = self.replies.pop((machine.partition, machine.epoch, token), None)
             if reply is not None:
-                reply.resolve(("moved", None) if response is None else response)
+                reply.resolve(("moved", None) if result is None else render(result))
 
     def process_results(self, partition: int) -> None:
         """Send responses and grants, check the invariants, and propose the next batch."""
@@ -209,13 +210,15 @@ class DeliveryNode(SimNode):
         response: Any = None
         match op:
             case Produce():
-                response = machine.produce(token, op, self.cluster_ms(), self.host.wall_ms())
+                response = render_optional(
+                    machine.produce(token, op, self.cluster_ms(), self.host.wall_ms())
+                )
             case Settle() | SettleRuns():
-                response = machine.settle(token, op)
+                response = render_optional(machine.settle(token, op))
             case Configure():
-                response = machine.configure(token, op)
+                response = render_optional(machine.configure(token, op))
             case Nack():
-                response = machine.nack(op, self.cluster_ms())
+                response = render_optional(machine.nack(op, self.cluster_ms()))
             case Consume(queue, limit, _, wait_ms, visibility_ms):
                 leased = machine.queues.take(queue, limit, visibility_ms, self.cluster_ms())
                 if leased or not wait_ms:

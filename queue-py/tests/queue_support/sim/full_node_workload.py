@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from message_queue.api.responses import has_unknown_outcome
 from message_queue.core.ids import parse_id, untag_lsn
 from message_queue.core.operations import (
     ChangeRing,
@@ -37,7 +38,6 @@ from message_queue.core.operations import (
     Subscribe,
     Subscription,
     ack_statuses_decoder,
-    has_unknown_outcome,
     settled_runs_decoder,
 )
 from message_queue.core.placement.membership import is_changing

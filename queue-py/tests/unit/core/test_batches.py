@@ -12,6 +12,7 @@ from array import array
 
 import msgspec
 
+from message_queue.api.responses import ONE_ACKED, render, render_optional
 from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import InFlightBatch, flatten_entries
 from message_queue.core.delivery.machine import PartitionMachine
@@ -20,7 +21,7 @@ from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import META_SHARING_MS
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import message_id, pack_lsn
-from message_queue.core.operations import ONE_ACKED, NewMessage, Produce, Settle
+from message_queue.core.operations import NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
 from queue_support.delivery_invariants import check
 
@@ -198,9 +199,9 @@ def test_combined_produces_each_get_their_own_ids() -> None:
     machine.on_committed(10, 0)
     a, b, c, d, e = (message_id(1, pack_lsn(1, seq)) for seq in range(1, 6))
     bodies = {
-        token: msgspec.json.decode(response.body)
-        for token, response in machine.finished
-        if response
+        token: msgspec.json.decode(render(result).body)
+        for token, result in machine.finished
+        if result is not None
     }
     assert {
         token: (response_body["ids"], response_body.get("duplicates"))
@@ -226,7 +227,8 @@ def test_acks_share_one_record_and_wait_for_commit() -> None:
     machine.on_proposed(batched, 6, 0)
     assert not machine.finished
     machine.on_committed(6, 0)
-    assert machine.finished == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
+    responses = [(token, render_optional(result)) for token, result in machine.finished]
+    assert responses == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
     assert machine.queues.length("q") == 2
 
 

@@ -5,6 +5,7 @@ Each operation has an integer token, under which the harness returns its respons
 
 from __future__ import annotations
 
+from message_queue.api.responses import render_optional
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
@@ -28,7 +29,7 @@ class Harness:
     def produce(self, token: int, *dedupe_ids: str | None, batch: bool = False) -> Response | None:
         messages = tuple(NewMessage(b"1", dedupe_id=dedupe_id) for dedupe_id in dedupe_ids)
         op = Produce("q", messages, batch or len(dedupe_ids) > 1)
-        return self.machine.produce(token, op, NOW_MS, WALL_MS)
+        return render_optional(self.machine.produce(token, op, NOW_MS, WALL_MS))
 
     def propose(self) -> None:
         drafts, batched = self.machine.take_batch(1 << 20)
@@ -44,7 +45,7 @@ class Harness:
         self.propose()
         self.machine.on_committed(self.last_seq, NOW_MS)
         finished, self.machine.finished = self.machine.finished, []
-        return dict(finished)
+        return {token: render_optional(result) for token, result in finished}
 
 
 def status(response: Response | None) -> int:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery import proposals
 from message_queue.core.delivery.in_flight import encode_leases, flatten_entries
 from message_queue.core.delivery.leasing import SLICE_SIZE
@@ -95,16 +96,18 @@ class Harness:
 
     def drain(self) -> None:
         self.machine.collect()
-        for token, response in self.machine.finished:
+        for token, result in self.machine.finished:
             assert token not in self.responses, "the operation got two responses"
-            self.responses[token] = response
+            self.responses[token] = render_optional(result)
         self.machine.finished.clear()
 
     def produce(self, queue: str, *messages: NewMessage, batch: bool = False) -> int:
         """Start a produce and return its token."""
         self.token += 1
         op = Produce(queue, messages, batch)
-        response = self.machine.produce(self.token, op, self.now, 1_700_000_000_000)
+        response = render_optional(
+            self.machine.produce(self.token, op, self.now, 1_700_000_000_000)
+        )
         if response is not None:
             self.responses[self.token] = response
         return self.token
@@ -113,7 +116,7 @@ class Harness:
         """Start an ack and return its token."""
         self.token += 1
         op = Settle(PARTITION, lsns, tuple(receipt for _ in lsns))
-        response = self.machine.settle(self.token, op)
+        response = render_optional(self.machine.settle(self.token, op))
         if response is not None:
             self.responses[self.token] = response
         return self.token
@@ -563,17 +566,25 @@ def test_nack_and_extend_statuses() -> None:
     lsn = harness.lsn(token)
     unknown = pack_lsn(EPOCH, 77)
     now = harness.now
-    assert harness.machine.nack(Nack(PARTITION, unknown), now).status == 404
-    assert harness.machine.extend(Extend(PARTITION, lsn, None, 10), now).status == 409
+    assert render(harness.machine.nack(Nack(PARTITION, unknown), now)).status == 404
+    assert render(harness.machine.extend(Extend(PARTITION, lsn, None, 10), now)).status == 409
     harness.take("q")
     assert (
-        harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 13 * 3600_000), now).status
+        render(
+            harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 13 * 3600_000), now)
+        ).status
         == 400
     )
-    assert harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 60_000), now).status == 200
+    assert (
+        render(harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 60_000), now)).status
+        == 200
+    )
     harness.advance_ms(30_000)
     assert harness.take("q") == []
-    assert harness.machine.nack(Nack(PARTITION, lsn, f"{EPOCH}.1", 0), harness.now).status == 200
+    assert (
+        render(harness.machine.nack(Nack(PARTITION, lsn, f"{EPOCH}.1", 0), harness.now)).status
+        == 200
+    )
     assert len(harness.take("q")) == 1
 
 

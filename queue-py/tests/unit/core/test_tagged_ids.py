@@ -7,6 +7,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
+from message_queue.api.responses import render
 from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, TAG_PREFIX, EpochTags
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
@@ -55,9 +56,9 @@ def commit(machine: PartitionMachine) -> tuple[Draft, ...]:
 
 
 def last_ids(machine: PartitionMachine) -> list[str]:
-    _, response = machine.finished[-1]
-    assert response is not None
-    ids: list[str] = msgspec.json.decode(response.body)["ids"]
+    _, result = machine.finished[-1]
+    assert result is not None
+    ids: list[str] = msgspec.json.decode(render(result).body)["ids"]
     return ids
 
 

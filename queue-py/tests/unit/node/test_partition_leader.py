@@ -16,6 +16,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 
+from message_queue.api.responses import error_response
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import parse_id
 from message_queue.core.messages import DiskState
@@ -30,7 +31,6 @@ from message_queue.core.operations import (
     Response,
     ResponseCallback,
     Settle,
-    error_response,
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MemoryBudget
