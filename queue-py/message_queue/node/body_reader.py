@@ -124,7 +124,7 @@ class BodyReader:
 
     async def backlog_bodies(self, lsns: Sequence[int]) -> list[bytes] | None:
         """Return the bodies of messages that stay in the backlog, or None if one is unreadable."""
-        cache = self.machine.queues.waiting_batches
+        cache = self.machine.queues.table.waiting_batches
         bodies: dict[int, bytes] = {}
         for lsn in lsns:
             batch = cache.find(lsn)
@@ -146,14 +146,14 @@ class BodyReader:
                 lsns.append(item.lsn)
         # Also read the messages that will be delivered next, because a larger read costs little
         # more than a small one.
-        queues = self.machine.queues
-        upcoming = {entry.lsn: entry for entry in queues.entries_to_read_ahead(leased[0].queue)}
+        table = self.machine.queues.table
+        upcoming = {entry.lsn: entry for entry in table.entries_to_read_ahead(leased[0].queue)}
         needed_lsns = set(lsns)
         puts = await self.read(needed_lsns.union(upcoming))
         for lsn in upcoming.keys() & puts.keys():
             meta, body = puts[lsn]
             complete_entry(upcoming[lsn], meta)
-            queues.attach_body(upcoming[lsn], body)
+            table.attach_body(upcoming[lsn], body)
         return puts if needed_lsns.issubset(puts) else None
 
     async def read(self, packed_lsns: Collection[int]) -> StoredPuts:
@@ -202,10 +202,10 @@ class ReadAhead:
 
         This is cheap when there is nothing to fetch, so it can be called for every delivery.
         """
-        queues = self._reader.machine.queues
-        if not self._idle.is_set() or not self._memory.keep_bodies or queues.index_view is None:
+        table = self._reader.machine.queues.table
+        if not self._idle.is_set() or not self._memory.keep_bodies or table.index_view is None:
             return
-        head = queues.backlog_head(queue)
+        head = table.backlog_head(queue)
         if head is None:
             return
         priority, lsn, mean_bytes = head
@@ -217,11 +217,11 @@ class ReadAhead:
             return
         lsns: list[int] = []
         size = 0
-        for first, last in queues.backlog_spans_after(
+        for first, last in table.backlog_spans_after(
             queue, priority, last_fetched_lsn, min(FETCH_BATCH_SIZE, window // 2)
         ):
-            if queues.waiting_batches.find(first) is None:
-                sizes = accumulate(queues.index_view.sizes(first, last - first + 1), initial=size)
+            if table.waiting_batches.find(first) is None:
+                sizes = accumulate(table.index_view.sizes(first, last - first + 1), initial=size)
                 # Apply the byte limit to the actual sizes, because they can be far above the mean.
                 # The first message is always included.
                 count = sum(
@@ -231,7 +231,7 @@ class ReadAhead:
                     ]
                 )
                 lsns += range(first, first + count)
-                size += sum(queues.index_view.sizes(first, count)) if count else 0
+                size += sum(table.index_view.sizes(first, count)) if count else 0
                 if count < last - first + 1:
                     last_fetched_lsn = first + count - 1
                     break
@@ -251,7 +251,7 @@ class ReadAhead:
 
     def _cache_fetched(self, queue: str, puts: StoredPuts) -> None:
         """Store fetched bodies in the backlog, in consecutive runs with equal metadata."""
-        queues = self._reader.machine.queues
+        table = self._reader.machine.queues.table
         first, raw_meta, bodies = 0, b"", list[bytes]()
         for lsn in [*sorted(puts), 0]:  # The final 0 is a sentinel that ends the last run.
             meta, body = puts.get(lsn, (b"", b""))
@@ -262,7 +262,7 @@ class ReadAhead:
                 or not lsn & _CHUNK_OFFSET_MASK  # A run must not cross a chunk of the index.
             ):
                 if bodies:
-                    queues.cache_bodies(queue, first, _decode_message_meta(raw_meta), bodies)
+                    table.cache_bodies(queue, first, _decode_message_meta(raw_meta), bodies)
                 first, raw_meta, bodies = lsn, meta, []
             bodies.append(body)
         self._reader.bodies_in_memory = True

@@ -205,13 +205,13 @@ class DeadLetterMover:
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
         while not leader.ended and (remaining := [entry for entry in batch if _is_moving(entry)]):
-            target = queues.settings(queue).dead_letter
+            target = queues.table.settings(queue).dead_letter
             if target is None or status == 404:
                 # The dead-letter queue is not set or was deleted, so keep delivering the messages.
                 now_ms = self._node.cluster_ms()
                 for entry in remaining:
-                    queues.unsettle(entry.lsn, now_ms)
-                    queues.nack(entry.lsn, None, 0, now_ms)  # The lease has already expired.
+                    queues.leases.unsettle(entry.lsn, now_ms)
+                    queues.leases.nack(entry.lsn, None, 0, now_ms)  # The lease has already expired.
                 break
             if not note_stored:
                 note_stored = await leader.store_note(key, note)
@@ -254,7 +254,7 @@ class DeadLetterMover:
             return 200, ()
         entries = list(filter(_is_moving, entries))
         queue = entries[0].queue
-        must_exist = leader.machine.queues.settings(queue).is_dead_letter_kept
+        must_exist = leader.machine.queues.table.settings(queue).is_dead_letter_kept
         first_attempts = [entry for entry in entries if entry.move is Move.PLANNED]
         for entry in first_attempts:
             entry.move = Move.STARTED
@@ -319,7 +319,7 @@ class DeadLetterMover:
         self._node.spawn(self._redrive(op.queue, task, progress, finished))
         await asyncio.wait({finished}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
         status = "redriven" if finished.done() and not leader.ended else "redriving"
-        remaining = leader.machine.queues.length(op.queue)
+        remaining = leader.machine.queues.table.length(op.queue)
         body = {
             "status": status,
             "queue": op.queue,
@@ -385,14 +385,14 @@ class DeadLetterMover:
             are left.
         """
         leader = self._leader
-        queues = leader.machine.queues
+        table = leader.machine.queues.table
         limit = (
             _MAX_BATCH_MESSAGES
             if task.limit is None
             else min(_MAX_BATCH_MESSAGES, task.limit - progress.moved)
         )
-        ready = queues.browse(queue, len(skipped) + limit)
-        ready += queues.browse_behind(queue, ready, len(skipped) + limit)
+        ready = table.browse(queue, len(skipped) + limit)
+        ready += table.browse_behind(queue, ready, len(skipped) + limit)
         upto = lsn_from_wire(task.upto)
         candidates = [entry for entry in ready if entry.lsn not in skipped and entry.lsn <= upto]
         skipped.update(entry.lsn for entry in ready if entry.lsn > upto)
@@ -440,14 +440,14 @@ class DeadLetterMover:
     ) -> bool:
         """Move `letters` to `source`. Return False if the source stored none of them."""
         leader = self._leader
-        queues = leader.machine.queues
+        leases = leader.machine.queues.leases
         # Skip messages that a consumer has leased since they were read. `settle` puts the others in
         # the `SETTLING` state, which prevents their delivery during the move.
         claimed = [
             (entry, message)
             for entry, message in letters
             if entry.state in (State.READY, State.BEHIND)
-            and queues.settle(entry.lsn, None) is Verdict.DONE
+            and leases.settle(entry.lsn, None) is Verdict.DONE
         ]
         if not claimed:
             return True
@@ -469,7 +469,7 @@ class DeadLetterMover:
                     leader.machine.remove([entry.lsn for entry, _ in claimed[:stored]])
                     progress.moved += stored
                 for entry, _ in claimed[stored:]:
-                    queues.unsettle(entry.lsn, self._node.cluster_ms())
+                    leases.unsettle(entry.lsn, self._node.cluster_ms())
                 leader.process_output()
         return stored > 0 or source in progress.missing
 

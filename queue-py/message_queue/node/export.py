@@ -156,7 +156,7 @@ def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
 
 
 def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord]:
-    for queue in leader.machine.queues.by_name.values():
+    for queue in leader.machine.queues.table.by_name.values():
         if queue.configured:
             yield QueueRecord(queue.name, queue.settings)
     for topic in leader.fanout.topics.by_name.values():
@@ -201,7 +201,7 @@ def _message_record(
     now_ms, wall_ms = leader.node.cluster_ms(), leader.node.wall_ms()
     if 0 < meta.expires_ms <= now_ms:
         return None
-    entry = leader.machine.queues.entries.get(lsn)
+    entry = leader.machine.queues.table.entries.get(lsn)
     is_delayed = entry is not None and entry.state is State.DELAYED  # Also after a nack.
     ready_ms = entry.due_ms if entry is not None and is_delayed else meta.ready_at_ms
     message = NewMessage(

@@ -221,7 +221,7 @@ class Fanout:
         leader, log_name = self._leader, TOPIC_LOG_PREFIX + topic.name
         if leader.ended or topic.subscribers.get(subscriber.queue) is not subscriber:
             return False
-        if leader.machine.queues.backlog_spans_after(log_name, 0, subscriber.position, 1):
+        if leader.machine.queues.table.backlog_spans_after(log_name, 0, subscriber.position, 1):
             return True
         subscriber.position = leader.machine.committed_lsn
         subscriber.needs_matching = False
@@ -230,16 +230,16 @@ class Fanout:
 
     def _next_entries(self, topic: Topic, subscriber: Subscriber) -> tuple[list[int], int]:
         """Return the LSNs for a subscriber's next transfer, and their total size."""
-        queues = self._leader.machine.queues
+        table = self._leader.machine.queues.table
         limit = 1 if subscriber.is_stalled else MAX_BATCH  # One entry suffices to probe a queue.
-        spans = queues.backlog_spans_after(
+        spans = table.backlog_spans_after(
             TOPIC_LOG_PREFIX + topic.name, 0, subscriber.position, limit
         )
         lsns: list[int] = []
         size = 0
         for first, last in spans:
             for lsn in range(first, last + 1):
-                entry = queues.waiting_batches.entry(lsn)
+                entry = table.waiting_batches.entry(lsn)
                 entry_bytes = entry.body_bytes if entry is not None else 0
                 if lsns and size + entry_bytes > MAX_TRANSFER_BYTES:
                     return lsns, size

@@ -405,7 +405,7 @@ class PartitionLeader:
     # --- Consumers --------------------------------------------------------------------------------
 
     def _consume(self, poll: PendingConsume) -> Cancel:
-        if poll.op.limit > 1 and not self.machine.queues.is_next_body_cached(poll.op.queue):
+        if poll.op.limit > 1 and not self.machine.queues.table.is_next_body_cached(poll.op.queue):
             self._reading[poll.token] = poll
             self.node.spawn(self._lease_after_read_ahead(poll))
         else:
@@ -423,11 +423,11 @@ class PartitionLeader:
 
     def _lease_or_wait(self, poll: PendingConsume) -> None:
         """Lease the messages that are ready, or register the request as a long poll."""
-        queues, op = self.machine.queues, poll.op
+        dispatcher, op = self.machine.queues.dispatcher, poll.op
         if op.ticket is not None and op.ticket in self._revocations:
             self._reply(poll, _REVOKED)
             return
-        leased = queues.take(
+        leased = dispatcher.take(
             op.queue,
             op.limit,
             op.visibility_ms,
@@ -436,12 +436,12 @@ class PartitionLeader:
             op.ticket,
             op.whole_groups,
         )
-        wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if queues.is_clearing(op.queue) else op.wait_ms
+        wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if dispatcher.is_clearing(op.queue) else op.wait_ms
         if leased:
             self._deliver(poll, leased)
         elif wait_ms and len(self._polls) < MAX_LONG_POLLS:
             self._polls[poll.token] = poll
-            queues.wait(
+            dispatcher.wait(
                 poll.token,
                 op.queue,
                 op.limit,
@@ -491,14 +491,14 @@ class PartitionLeader:
             poll.timer.cancel()
             poll.timer = None
             del self._polls[poll.token]
-            self.machine.queues.cancel(poll.token)
+            self.machine.queues.dispatcher.cancel(poll.token)
 
     def _revoke(self, op: Revoke) -> Response:
         is_lost = self._revocations.add(op)
         for poll in list(self._polls.values()):
             if poll.op.ticket is not None and poll.op.ticket in self._revocations:
                 self._reply(poll, _REVOKED)
-        released = self.machine.queues.revoke(op.queue, is_lost, self.node.cluster_ms())
+        released = self.machine.queues.leases.revoke(op.queue, is_lost, self.node.cluster_ms())
         return Response(200, b'{"released":%d}' % released)
 
     def end_polls(self) -> None:
@@ -520,15 +520,15 @@ class PartitionLeader:
         if op.ticket is not None and op.ticket in self._revocations:
             return None
         queues = self.machine.queues
-        entry = queues.take_cached(op, self.node.cluster_ms()) if op.limit == 1 else None
+        entry = queues.dispatcher.take_cached(op, self.node.cluster_ms()) if op.limit == 1 else None
         if entry is not None and entry.body is not None:
             undo = partial(self._release, receipts_of((entry,)))
             response = self._render_delivery(op, [slice_of(entry, entry.body)])
             self.process_output()
             return Delivered(response, undo)
-        if not (self.reader.bodies_in_memory and queues.is_next_body_cached(op.queue)):
+        if not (self.reader.bodies_in_memory and queues.table.is_next_body_cached(op.queue)):
             return None
-        leased = queues.take(
+        leased = queues.dispatcher.take(
             op.queue,
             op.limit,
             op.visibility_ms,
@@ -566,13 +566,13 @@ class PartitionLeader:
         )
         # Insert the lease duration into the JSON object, so that the client knows when to extend.
         if op.prefetch and op.visibility_ms is None:
-            lease_ms = self.machine.queues.settings(op.queue).visibility_ms
+            lease_ms = self.machine.queues.table.settings(op.queue).visibility_ms
             body = b'{"visibility_ms":%d,%b' % (max(lease_ms, MIN_PREFETCH_LEASE_MS), body[1:])
         return Response(200, body, 0, count, receipt)
 
     def _release(self, spans: ReceiptSpans) -> None:
         """Undo leases whose delivery never reached a client."""
-        self.machine.queues.release_all(spans, self.node.cluster_ms())
+        self.machine.queues.leases.release_all(spans, self.node.cluster_ms())
         self.process_output()
 
     def _check_can_store(self) -> Response | None:
@@ -600,7 +600,7 @@ class PartitionLeader:
         """
         machine = self.machine
         self.metrics.changes += 1
-        if machine.queues.grants or machine.queues.removals:
+        if machine.queues.dispatcher.grants or machine.queues.table.removals:
             machine.collect()
         if machine.finished:
             finished, machine.finished = machine.finished, []
@@ -654,7 +654,7 @@ class PartitionLeader:
         machine.keep_bodies = self.node.memory.keep_bodies
         if not self.node.may_serve(self.partition):
             # The partition has been or is being handed over, so the successor delivers.
-            machine.queues.paused = True
+            machine.queues.dispatcher.paused = True
             self.node.schedule_ticks(self)
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
@@ -675,15 +675,16 @@ class PartitionLeader:
         while (overdue_callback := self._pop_overdue(loop_s)) is not None:
             self.metrics.stored_ms.observe(COMMIT_TIMEOUT_S * 1000)
             overdue_callback(unknown_outcome("No quorum"))
-        queues = self.machine.queues
+        dispatcher = self.machine.queues.dispatcher
         # Without the leader lease, another node may already be delivering, so timers must not cause
         # deliveries here.
-        if (queues.paused or self.machine.is_due(now_ms)) and self.node.may_serve(self.partition):
-            if queues.paused:
-                queues.resume(now_ms)
+        has_work = dispatcher.paused or self.machine.is_due(now_ms)
+        if has_work and self.node.may_serve(self.partition):
+            if dispatcher.paused:
+                dispatcher.resume(now_ms)
             self.machine.tick(now_ms)
             self.process_output()
-        if queues.paused:
+        if dispatcher.paused:
             return 0.0  # Check again at the next tick whether the leader lease is back.
         next_ms = self.machine.next_due_ms()
         machine_due_s = (next_ms - now_ms) / 1000 if next_ms is not None else None
@@ -720,21 +721,21 @@ class PartitionLeader:
 
     def _show_queue(self, op: ShowQueue) -> Response:
         queue = op.queue
-        if not self.machine.queues.exists(queue):
-            settings = self.machine.queues.settings(queue)
+        if not self.machine.queues.table.exists(queue):
+            settings = self.machine.queues.table.settings(queue)
             return error_response(404, "No such queue", queue=queue, settings=settings)
         stats = self.queue_stats(queue)
         if op.with_configured:
-            stats["configured"] = self.machine.queues.by_name[queue].configured
+            stats["configured"] = self.machine.queues.table.by_name[queue].configured
         return Response(200, _json.encode(stats))
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""
-        return self.machine.queues.queue_names()
+        return self.machine.queues.table.queue_names()
 
     def queue_stats(self, queue: str) -> dict[str, object]:
         """Return a queue's statistics in the format of `GET /queues`."""
-        counts = self.machine.queues.counts(queue)
+        counts = self.machine.queues.table.counts(queue)
         now_ms = self.node.cluster_ms()
         age_ms = max(0, now_ms - counts.oldest_ms) if counts.oldest_ms is not None else None
         return {
@@ -747,15 +748,15 @@ class PartitionLeader:
             "waiting_consumers": counts.waiters,
             "arrived": counts.arrived,
             "partition": self.partition,
-            "settings": self.machine.queues.settings(queue),
+            "settings": self.machine.queues.table.settings(queue),
         }
 
     async def _peek(self, op: Peek) -> Response:
-        queues, limit = self.machine.queues, op.limit
+        table, limit = self.machine.queues.table, op.limit
         entries: Sequence[Leased] = (
-            queues.browse(op.queue, limit)
+            table.browse(op.queue, limit)
             if op.state == "ready"
-            else queues.browse_held(op.queue, PEEK_STATES[op.state], limit)
+            else table.browse_held(op.queue, PEEK_STATES[op.state], limit)
         )
         size = 0
         for index, item in enumerate(entries):

@@ -73,7 +73,7 @@ class QueueKeeper:
             for subscriber in topic.subscribers.values()
             if not subscriber.is_kept
         ]
-        for name, queue in self._leader.machine.queues.by_name.items():
+        for name, queue in self._leader.machine.queues.table.by_name.items():
             target = strict_dead_letter_queue(name, queue.settings)
             if target is not None and not queue.settings.is_dead_letter_kept:
                 repairs.append((target, partial(self._mark_policy, name, target)))
@@ -104,7 +104,7 @@ class QueueKeeper:
         machine = self._leader.machine
         if machine.pending_change(SETTINGS_PREFIX + queue) is not None:
             return False
-        if strict_dead_letter_queue(queue, machine.queues.settings(queue)) == target:
+        if strict_dead_letter_queue(queue, machine.queues.table.settings(queue)) == target:
             machine.configure(0, Configure(queue, msgspec.json.encode({"sqs": {KEPT_KEY: target}})))
         return True
 

@@ -122,9 +122,9 @@ class NodeService:
     def local_settings(self, queue: str) -> Settings | None:
         """Return a queue's settings if it exists and this node leads it."""
         leader = self._node.leaders.get(partition_of(queue))
-        if leader is None or not leader.machine.queues.exists(queue):
+        if leader is None or not leader.machine.queues.table.exists(queue):
             return None
-        return leader.machine.queues.settings(queue)
+        return leader.machine.queues.table.settings(queue)
 
     async def describe_queue(self, queue: str) -> Response:
         """Return a queue's statistics, placement and number of dead letters."""
@@ -241,7 +241,7 @@ class NodeService:
             "cluster_ms": node.cluster_ms(),
             "owned_partitions": len(node.leaders),
             "peers_connected": node.metrics.peers_connected,
-            "messages": sum(leader.machine.queues.held for leader in node.leaders.values()),
+            "messages": sum(leader.machine.queues.table.held for leader in node.leaders.values()),
             "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
             "disk": node.disk.problem or "ok",
@@ -258,7 +258,7 @@ class NodeService:
         """Return the metrics in the Prometheus text format, with series for the deepest queues."""
         leaders = self._node.leaders
         queues_led = [
-            leader.machine.queues.by_name[name]
+            leader.machine.queues.table.by_name[name]
             for leader in leaders.values()
             for name in leader.queue_names()
         ]

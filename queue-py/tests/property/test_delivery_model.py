@@ -222,7 +222,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             message.state, message.due = "leased", self.now + visibility
             message.attempt, message.deliveries = message.attempt + 1, message.deliveries + 1
             expected.append(message.lsn)
-        batches = self.queues.take(queue, limit, visibility, self.now)
+        batches = self.queues.dispatcher.take(queue, limit, visibility, self.now)
         entries = flatten_entries(batches)
         assert [entry.lsn for entry in entries] == expected
         attempts = {message.lsn: message.attempt for message in self.model.messages}
@@ -234,14 +234,14 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(queue=st.sampled_from(QUEUES), limit=st.integers(1, 4))
     def browse(self, queue: str, limit: int) -> None:
         expected = [message.lsn for message in self.model.delivery_order(queue)][:limit]
-        assert [entry.lsn for entry in self.queues.browse(queue, limit)] == expected
+        assert [entry.lsn for entry in self.queues.table.browse(queue, limit)] == expected
 
     @rule(
         queue=st.sampled_from(QUEUES), limit=st.sampled_from([3, 40]), delivered_first=st.booleans()
     )
     def read_ahead(self, queue: str, limit: int, delivered_first: bool) -> None:
         """Cache bodies from disk, possibly after their messages were already delivered."""
-        head = self.queues.backlog_head(queue)
+        head = self.queues.table.backlog_head(queue)
         if head is None:
             return
         priority, lsn, _ = head
@@ -251,9 +251,9 @@ class DeliveryMachine(RuleBasedStateMachine):
             if message.priority == priority and message.lsn >= lsn
         ]
         listed_lsns: list[int] = []
-        for first, last in self.queues.backlog_spans_after(queue, priority, lsn - 1, limit):
+        for first, last in self.queues.table.backlog_spans_after(queue, priority, lsn - 1, limit):
             listed_lsns += range(first, last + 1)
-            if self.queues.waiting_batches.find(first) is not None:
+            if self.queues.table.waiting_batches.find(first) is not None:
                 continue
             meta = MessageMeta(
                 queue, self.index_view.entries[first].enqueued_ms, 7, priority=priority
@@ -261,9 +261,10 @@ class DeliveryMachine(RuleBasedStateMachine):
             if delivered_first:
                 self.take(queue, 17, 5)
             all_known = all(
-                self.queues.waiting_batches.entry(n) is not None for n in range(first, last + 1)
+                self.queues.table.waiting_batches.entry(n) is not None
+                for n in range(first, last + 1)
             )
-            cached = self.queues.cache_bodies(
+            cached = self.queues.table.cache_bodies(
                 queue, first, meta, [b"%d" % (n % 10) for n in range(first, last + 1)]
             )
             assert all_known
@@ -285,7 +286,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(data=st.data(), delay=st.sampled_from([0, 7]))
     def nack(self, data: st.DataObject, delay: int) -> None:
         lsn, receipt = data.draw(st.sampled_from(self.receipts))
-        verdict = self.queues.nack(lsn, receipt, delay, self.now)
+        verdict = self.queues.leases.nack(lsn, receipt, delay, self.now)
         message = next((message for message in self.model.messages if message.lsn == lsn), None)
         if message is None:
             assert verdict is Verdict.UNKNOWN
@@ -307,7 +308,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(data=st.data(), extension_ms=st.sampled_from([3, 15]))
     def extend(self, data: st.DataObject, extension_ms: int) -> None:
         lsn, receipt = data.draw(st.sampled_from(self.receipts))
-        verdict = self.queues.extend(lsn, receipt, extension_ms, self.now)
+        verdict = self.queues.leases.extend(lsn, receipt, extension_ms, self.now)
         message = next((message for message in self.model.messages if message.lsn == lsn), None)
         if message is None:
             assert verdict is Verdict.UNKNOWN
@@ -325,7 +326,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def settle_without_receipt(self, data: st.DataObject) -> None:
         message = self.pick(data)
-        verdict = self.queues.settle(message.lsn, None)
+        verdict = self.queues.leases.settle(message.lsn, None)
         assert verdict is (Verdict.SETTLING if message.state == "settling" else Verdict.DONE)
         message.acked = message.acked or message.state != "settling"
         message.state = "settling"
@@ -350,7 +351,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def check_settle(self, first: int, last: int, receipt: Receipt | None) -> None:
         next_lsn = first
         text = str(receipt) if receipt is not None else None
-        for low, high, verdict in self.queues.settle_span(first, last, text):
+        for low, high, verdict in self.queues.leases.settle_span(first, last, text):
             assert low == next_lsn <= high
             next_lsn = high + 1
             for lsn in range(low, high + 1):
@@ -371,7 +372,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def release_delivery(self, data: st.DataObject) -> None:
         """Release an earlier delivery, some of whose messages may have been acked since."""
         spans = data.draw(st.sampled_from(self.deliveries))
-        self.queues.release_all(spans, self.now)
+        self.queues.leases.release_all(spans, self.now)
         for first, last, receipt in spans:
             for lsn in range(first, last + 1):
                 message = self.find(lsn)
@@ -398,7 +399,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         first = last = data.draw(st.sampled_from(sorted(acked)))
         while last + 1 in acked and last < first + width:
             last += 1
-        self.queues.unsettle_all([(first, last)], self.now)
+        self.queues.leases.unsettle_all([(first, last)], self.now)
         for lsn in range(first, last + 1):
             message = acked[lsn]
             message.acked = False
@@ -407,7 +408,7 @@ class DeliveryMachine(RuleBasedStateMachine):
 
     @rule(jump_ms=st.sampled_from([1, 30]))
     def cluster_time_jumps(self, jump_ms: int) -> None:
-        self.queues.postpone(jump_ms)
+        self.queues.leases.postpone(jump_ms)
         for message in self.model.messages:
             if message.state in ("leased", "settling") and message.deliveries:
                 message.due += jump_ms
@@ -448,7 +449,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             )
         )
         assert (
-            self.queues.release(message.lsn, Receipt(3, message.deliveries), self.now)
+            self.queues.leases.release(message.lsn, Receipt(3, message.deliveries), self.now)
             is Verdict.DONE
         )
         message.state, message.due, message.attempt = "ready", 0, message.attempt - 1
@@ -469,7 +470,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             for message in self.model.messages
             if message.queue == queue and message.state != "settling"
         ]
-        spans, purged_backlog, _ = self.queues.purge(queue, self.next_lsn, 1 << 30)
+        spans, purged_backlog, _ = self.queues.purges.take_slice(queue, self.next_lsn, 1 << 30)
         lsns = [lsn for first, last in spans for lsn in range(first, last + 1)]
         backlog = (
             [pack_lsn(*lsn) for lsn in purged_backlog.all().lsns()]
@@ -477,17 +478,17 @@ class DeliveryMachine(RuleBasedStateMachine):
             else []
         )
         assert sorted(lsns + backlog) == sorted(message.lsn for message in expected)
-        assert self.queues.counts(queue).ready == 0
+        assert self.queues.table.counts(queue).ready == 0
         for message in expected:
             if message.lsn not in backlog:
                 message.state = "settling"
         if purged_backlog is None:
             return
-        assert all(self.queues.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
+        assert all(self.queues.leases.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
         if rejected:
-            self.queues.restore_purged(purged_backlog, self.now)
+            self.queues.purges.on_rejected(purged_backlog, self.now)
         else:
-            self.queues.commit_purged(purged_backlog)
+            self.queues.purges.on_committed(purged_backlog)
             self.model.messages = [
                 message for message in self.model.messages if message.lsn not in backlog
             ]
@@ -496,22 +497,28 @@ class DeliveryMachine(RuleBasedStateMachine):
     def counts_agree(self) -> None:
         check(self.queues)
         for queue in QUEUES:
-            counts = self.queues.counts(queue)
+            counts = self.queues.table.counts(queue)
             queue_messages = [message for message in self.model.messages if message.queue == queue]
             assert counts.bytes == len(queue_messages)
-            assert self.queues.length(queue) == len(queue_messages)
+            assert self.queues.table.length(queue) == len(queue_messages)
             assert counts.in_flight == sum(
                 message.state in ("leased", "settling") for message in queue_messages
             )
             assert counts.oldest_ms is None or queue_messages
         held = {
-            entry.lsn for entry in self.queues.entries.values() if entry.state is not State.GONE
+            entry.lsn
+            for entry in self.queues.table.entries.values()
+            if entry.state is not State.GONE
         }
         held |= {
-            lsn for batch in self.queues.in_flight for lsn in range(batch.first, batch.last + 1)
+            lsn
+            for batch in self.queues.table.in_flight
+            for lsn in range(batch.first, batch.last + 1)
         }
-        held |= {lsn for queue in self.queues.by_name.values() for _, lsn in queue.backlog.lsns()}
-        assert self.queues.held == len(held)
+        held |= {
+            lsn for queue in self.queues.table.by_name.values() for _, lsn in queue.backlog.lsns()
+        }
+        assert self.queues.table.held == len(held)
         assert held == {message.lsn for message in self.model.messages}
 
 

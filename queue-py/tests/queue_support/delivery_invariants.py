@@ -11,10 +11,11 @@ from message_queue.core.ids import pack_lsn
 
 def check(queues: PartitionQueues) -> None:
     """Raise AssertionError for the first invariant that does not hold. O(messages)."""
+    table = queues.table
     timers: dict[int, int] = {}
-    for due_ms, lsn in queues.timers.all():
+    for due_ms, lsn in table.timers.all():
         timers[lsn] = min(due_ms, timers.get(lsn, due_ms))
-    for lsn, entry in queues.entries.items():
+    for lsn, entry in table.entries.items():
         # Every entry is stored under its own LSN and is still held.
         assert entry.lsn == lsn
         assert entry.state is not State.GONE
@@ -24,50 +25,54 @@ def check(queues: PartitionQueues) -> None:
                 "a delayed or leased message has no timer"
             )
         # No receipt comes from a future epoch.
-        assert 0 <= entry.epoch <= queues.epoch
+        assert 0 <= entry.epoch <= table.epoch
         assert 0 <= entry.unseen <= entry.attempt
-    delivered = {lsn for lsn, entry in queues.entries.items() if entry.attempt}
-    leased = {lsn for lsn, entry in queues.entries.items() if entry.state is State.LEASED}
-    assert delivered | leased <= set(queues.delivered) <= set(queues.entries), (
+    delivered = {lsn for lsn, entry in table.entries.items() if entry.attempt}
+    leased = {lsn for lsn, entry in table.entries.items() if entry.state is State.LEASED}
+    assert delivered | leased <= set(table.delivered) <= set(table.entries), (
         "`delivered` is inconsistent with the entries"
     )
     in_batches: set[int] = set()
-    for batch in queues.in_flight:
+    for batch in table.in_flight:
         lsns = set(range(batch.first, batch.last + 1))
         # A message is in only one place.
-        assert not lsns & (in_batches | set(queues.entries)), (
+        assert not lsns & (in_batches | set(table.entries)), (
             "a message is in a batch and also elsewhere"
         )
         assert batch.first >> CHUNK_BITS == batch.last >> CHUNK_BITS
         assert len(batch.sizes) == batch.count > 0
         assert batch.body_bytes == sum(batch.sizes)
         assert batch.bodies is None or [len(body) for body in batch.bodies] == list(batch.sizes)
-        assert 0 < batch.epoch <= queues.epoch
+        assert 0 < batch.epoch <= table.epoch
         if not batch.settling:
             assert timers.get(batch.first, batch.due_ms + 1) <= batch.due_ms, (
                 "a leased batch has no timer"
             )
         in_batches |= lsns
-    assert len(in_batches) == queues.in_flight.messages
-    assert queues.in_flight.count == sum(1 for _ in queues.in_flight)
-    all_waiting = {pack_lsn(*lsn) for lsn in queues.purging.lsns()}
-    for queue in queues.by_name.values():
+    assert len(in_batches) == table.in_flight.messages
+    assert table.in_flight.count == sum(1 for _ in table.in_flight)
+    all_waiting = {pack_lsn(*lsn) for lsn in queues.purges.uncommitted.lsns()}
+    for queue in table.by_name.values():
         waiting = {lsn for _, lsn in queue.backlog.lsns()}
-        assert not waiting & (set(queues.entries) | in_batches), (
+        assert not waiting & (set(table.entries) | in_batches), (
             "a message is both active and in the backlog"
         )
         all_waiting |= waiting
         _check_queue(queues, queue, waiting)
-    resident = [entry.body_bytes for entry in queues.entries.values() if entry.body is not None]
-    resident += [batch.body_bytes for batch in queues.in_flight if batch.bodies is not None]
-    assert queues.resident_bytes == sum(resident), "resident_bytes is wrong"
+    resident = [entry.body_bytes for entry in table.entries.values() if entry.body is not None]
+    resident += [batch.body_bytes for batch in table.in_flight if batch.bodies is not None]
+    assert table.resident_bytes == sum(resident), "resident_bytes is wrong"
+    # A pending retention check never outlives its queue or the queue's retention.
+    for name in queues.retention.due_ms:
+        assert table.settings(name).retention_ms is not None
     # Every cached body belongs to a message that is waiting or being purged.
-    assert set(queues.waiting_batches.lsns()) <= all_waiting, "a body outlives its message"
+    assert set(table.waiting_batches.lsns()) <= all_waiting, "a body outlives its message"
 
 
 def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) -> None:
-    entries = [entry for entry in queues.entries.values() if entry.queue == queue.name]
-    batches = [batch for batch in queues.in_flight if batch.queue == queue.name]
+    table = queues.table
+    entries = [entry for entry in table.entries.values() if entry.queue == queue.name]
+    batches = [batch for batch in table.in_flight if batch.queue == queue.name]
     actual_counts = [0] * len(State)
     for entry in entries:
         actual_counts[entry.state] += 1
@@ -79,13 +84,13 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
     sizes = [entry.body_bytes for entry in entries] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count
-    index_entries = [queues.waiting_batches.entry(lsn) for lsn in waiting]
+    index_entries = [table.waiting_batches.entry(lsn) for lsn in waiting]
     sizes = [index_entry.body_bytes for index_entry in index_entries if index_entry is not None]
     assert len(sizes) < len(waiting) or sum(sizes) == queue.backlog.bytes, "wrong backlog size"
     # No consumer waits while a message is available.
     ready = queue.ready.peek() is not None
     available = ready or bool(waiting)
-    suspended = queues.paused or queues.is_clearing(queue.name)
+    suspended = queues.dispatcher.paused or queues.dispatcher.is_clearing(queue.name)
     assert suspended or not (available and queue.waiters), (
         "a consumer waits although a message is ready"
     )

@@ -273,4 +273,4 @@ async def exhaust(node: SoloNode, queue: str, count: int) -> None:
 
 def queue_length(node: SoloNode, queue: str) -> int:
     leader = node.leaders.get(partition_of(queue))
-    return leader.machine.queues.length(queue) if leader is not None else 0
+    return leader.machine.queues.table.length(queue) if leader is not None else 0

@@ -51,7 +51,9 @@ async def pending(cluster: ScriptedCluster) -> dict[str, int]:
 
 def held_messages(cluster: ScriptedCluster) -> int:
     nodes = [machine.node for machine in cluster.machines if machine.node]
-    return sum(leader.machine.queues.held for node in nodes for leader in node.leaders.values())
+    return sum(
+        leader.machine.queues.table.held for node in nodes for leader in node.leaders.values()
+    )
 
 
 def test_subscribers_receive_matching_messages_with_their_properties(tmp_path: Path) -> None:

@@ -10,18 +10,9 @@ from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, EpochTags
 from message_queue.core.delivery.message import DONE, Verdict
 from message_queue.core.delivery.moved import MovedMessages
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from message_queue.core.delivery.results import (
-    AckVerdicts,
-    AllAcked,
-    Result,
-)
+from message_queue.core.delivery.results import AckVerdicts, AllAcked, Result
 from message_queue.core.ids import untag_lsn
-from message_queue.core.operations import (
-    QueuePatterns,
-    Settle,
-    SettledRuns,
-    SettleRuns,
-)
+from message_queue.core.operations import QueuePatterns, Settle, SettledRuns, SettleRuns
 
 AckResult = tuple[Result, list[tuple[int, int]]]
 """The result of an ack, and the (first, last) spans of the messages that are now SETTLING."""
@@ -47,23 +38,23 @@ class AckHandler:
         lsn = self._tags.resolve(tagged_lsn)
         if patterns is None:
             return lsn
-        queue = self._queues.queue_of(lsn)
+        queue = self._queues.table.queue_of(lsn)
         return lsn if queue is None or matches_any(queue, patterns) else lsn + NEVER_ISSUED
 
     def settle_messages(self, op: Settle) -> AckResult:
         """Ack individual messages."""
-        queues, count = self._queues, len(op.lsns)
+        leases, count = self._queues.leases, len(op.lsns)
         if op.queues is None:
             lsns = list(map(self._tags.resolve, op.lsns))
         else:
             lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
-        if count == len(op.receipts) and queues.settle_leased(lsns, op.receipts):
+        if count == len(op.receipts) and leases.settle_leased(lsns, op.receipts):
             result = _ONE_ACKED if count == 1 else AllAcked(count)
             return result, [(lsn, lsn) for lsn in lsns]
         verdicts: list[tuple[Verdict, int]] = []
         settling: list[tuple[int, int]] = []
         for first, last, receipt in _group_by_receipt(lsns, op.receipts):
-            for low, high, verdict in queues.settle_span(first, last, receipt, op.require_lease):
+            for low, high, verdict in leases.settle_span(first, last, receipt, op.require_lease):
                 match self._refine(low, verdict):
                     case Verdict.DONE | Verdict.SETTLING:
                         # A message that is already SETTLING is acked again, so that this result
@@ -90,7 +81,7 @@ class AckHandler:
                 first += NEVER_ISSUED
             to_tagged = run.first - first
             last = first + run.count - 1
-            for low, high, verdict in self._queues.settle_span(first, last, run.receipt):
+            for low, high, verdict in self._queues.leases.settle_span(first, last, run.receipt):
                 match self._refine(low, verdict):
                     case Verdict.DONE | Verdict.SETTLING:
                         settling.append((low, high))

@@ -109,7 +109,7 @@ class TopicInbox:
         self, op: Transfer, start: int, free_slots: int, wall_ms: int
     ) -> tuple[list[NewMessage], int]:
         """Return the messages to store, and the index of the first message that does not fit."""
-        settings = self._machine.queues.settings(op.queue)
+        settings = self._machine.queues.table.settings(op.queue)
         messages: list[NewMessage] = []
         for index in range(start, len(op.messages)):
             if (message := admit(op.messages[index], op.queue, settings, wall_ms)) is not None:
@@ -132,7 +132,7 @@ class TopicInbox:
         return {
             (queue, topic): position
             for (queue, topic), position in self.positions().items()
-            if queue == deleted_queue or not self._machine.queues.exists(queue)
+            if queue == deleted_queue or not self._machine.queues.table.exists(queue)
         }
 
     def topics_of(self, queue: str) -> set[str]:

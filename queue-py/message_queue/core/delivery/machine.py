@@ -32,7 +32,6 @@ from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_k
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
-from message_queue.core.delivery.leasing import SLICE_SIZE
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     EXHAUSTED,
@@ -60,6 +59,7 @@ from message_queue.core.delivery.proposals import (
     SettingChange,
     single_spans,
 )
+from message_queue.core.delivery.queue_table import SLICE_SIZE
 from message_queue.core.delivery.results import (
     Configured,
     InvalidField,
@@ -171,7 +171,7 @@ class PartitionMachine:
         self._committed_seq = 0
         """The sequence number up to which this epoch is committed, or 0. It only grows."""
         self._leases_sent = 0
-        """The value of `queues.deliveries_changed` when the leases were last shared."""
+        """The value of `queues.table.deliveries_changed` when the leases were last shared."""
 
     # Restoring state in a new leader
 
@@ -265,10 +265,10 @@ class PartitionMachine:
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
         """Restore the previous leader's leases. Call this last."""
         self.dedupe_window.sort()
-        for name in self.queues.by_name:
+        for name in self.queues.table.by_name:
             self._report_if_topic_log(name)
         for lease in decode_leases(leases):
-            self.queues.restore_lease(lease, now_ms)
+            self.queues.leases.restore(lease, now_ms)
         self.collect()
 
     def exhaust(self, dead_letters: Iterable[tuple[int, int]]) -> None:
@@ -277,7 +277,7 @@ class PartitionMachine:
         The messages appear in `dead_letters` after the next `collect`.
         """
         for lsn, attempts in dead_letters:
-            self.queues.exhaust(lsn, attempts)
+            self.queues.leases.exhaust(lsn, attempts)
 
     # Operations
 
@@ -286,9 +286,9 @@ class PartitionMachine:
     ) -> Result | None:
         """Add messages to the next batch. Return a result only if they are rejected."""
         queue = op.queue
-        if op.must_exist and not self.queues.exists(queue):
+        if op.must_exist and not self.queues.table.exists(queue):
             return NoSuchQueue(queue)
-        limit = self.queues.settings(queue).max_length
+        limit = self.queues.table.settings(queue).max_length
         if limit is not None and not ignores_limit:
             free_slots = self.free_slots(queue)
             # Duplicates are already stored and need no extra space.
@@ -316,10 +316,10 @@ class PartitionMachine:
 
     def free_slots(self, queue: str) -> int:
         """Return the number of messages that one more produce may add to a queue."""
-        limit = self.queues.settings(queue).max_length
+        limit = self.queues.table.settings(queue).max_length
         if limit is None:
             return MAX_BATCH
-        return max(0, limit - self.queues.length(queue) - self._storing.get(queue, 0))
+        return max(0, limit - self.queues.table.length(queue) - self._storing.get(queue, 0))
 
     def settle(self, token: int, op: Settle | SettleRuns) -> Result | None:
         """Acknowledge messages. Return the result now if nothing needs to be stored."""
@@ -337,9 +337,9 @@ class PartitionMachine:
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         lsn = self._acks.resolve(op.lsn, op.queues)
         if op.unseen and receipt is not None:
-            verdict = self.queues.release(lsn, receipt, now_ms)
+            verdict = self.queues.leases.release(lsn, receipt, now_ms)
         else:
-            verdict = self.queues.nack(lsn, receipt, op.delay_ms, now_ms)
+            verdict = self.queues.leases.nack(lsn, receipt, op.delay_ms, now_ms)
         self.collect()
         return LeaseVerdict(op, verdict)
 
@@ -347,7 +347,7 @@ class PartitionMachine:
         """Extend a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         lsn = self._acks.resolve(op.lsn, op.queues)
-        verdict = self.queues.extend(lsn, receipt, op.visibility_ms, now_ms, op.begun)
+        verdict = self.queues.leases.extend(lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
         return LeaseVerdict(op, verdict)
 
@@ -363,7 +363,7 @@ class PartitionMachine:
 
     def keep(self, name: str) -> None:
         """Make an existing queue permanent, unless a client is changing or deleting it."""
-        queue = self.queues.by_name[name]
+        queue = self.queues.table.by_name[name]
         if not (queue.configured or queue.purges or self.pending_change(SETTINGS_PREFIX + name)):
             self.configure(0, Configure(name, b"{}"))
 
@@ -372,7 +372,7 @@ class PartitionMachine:
 
         They build on any uncommitted change, which would otherwise be undone.
         """
-        old_settings = self.queues.settings(op.queue)
+        old_settings = self.queues.table.settings(op.queue)
         if (pending := self.pending_change(SETTINGS_PREFIX + op.queue)) is not None:
             old_settings = pending.settings or default_settings(op.queue)
         changes = msgspec.json.decode(op.changes, type=dict[str, object])
@@ -393,7 +393,7 @@ class PartitionMachine:
 
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """Start removing a queue's messages and dedupe IDs, and its settings if `op.delete`."""
-        self.queues.begin_purge(op.queue)
+        self.queues.purges.begin(op.queue)
         groups = self.dedupe_window.groups_of(op.queue, self.committed_lsn)
         progress = PurgeProgress(token, op, self.committed_lsn, groups)
         self._purge_slice(progress, now_ms)
@@ -409,7 +409,7 @@ class PartitionMachine:
     def _purge_slice(self, progress: PurgeProgress, now_ms: int) -> None:
         """Batch the next slice of a purge. The last slice also carries the result."""
         token, queue, groups = progress.token, progress.op.queue, progress.groups
-        spans, backlog, budget = self.queues.purge(queue, progress.upto, SLICE_SIZE)
+        spans, backlog, budget = self.queues.purges.take_slice(queue, progress.upto, SLICE_SIZE)
         count = sum([last + 1 - first for first, last in spans])
         count += backlog.messages if backlog is not None else 0
         progress.messages += count
@@ -422,7 +422,7 @@ class PartitionMachine:
         if budget <= 0 or groups:
             removal.purging = progress
             return
-        self.queues.end_purge(queue, now_ms)
+        self.queues.purges.end(queue, now_ms)
         result = Purged(queue, progress.messages, progress.op.delete)
         if progress.op.delete:
             self._add(SettingChange(token, result, SetDraft(SETTINGS_PREFIX + queue, b""), queue))
@@ -439,10 +439,10 @@ class PartitionMachine:
 
     def trim(self, queue: str, upto: int) -> bool:
         """Remove a slice of a topic's log up to an LSN. Return False if nothing is left to do."""
-        spans, backlog, _ = self.queues.purge(queue, upto, SLICE_SIZE)
+        spans, backlog, _ = self.queues.purges.take_slice(queue, upto, SLICE_SIZE)
         if spans or backlog is not None:
             self._add(RemovalBatch(spans, purged=backlog))
-        state = self.queues.by_name.get(queue)
+        state = self.queues.table.by_name.get(queue)
         return state is not None and state.backlog.purging > 0
 
     def change_setting(
@@ -513,7 +513,7 @@ class PartitionMachine:
 
     def postpone(self, by_ms: int) -> None:
         """Postpone consumer leases and the dedupe window after a jump in cluster time."""
-        self.queues.postpone(by_ms)
+        self.queues.leases.postpone(by_ms)
         self.dedupe_window.postpone(by_ms)
 
     # Statistics
@@ -521,7 +521,7 @@ class PartitionMachine:
     @property
     def memory_bytes(self) -> int:
         """The approximate memory used by messages and dedupe IDs. O(1)."""
-        return self.queues.memory_bytes + self.dedupe_window.memory_bytes
+        return self.queues.table.memory_bytes + self.dedupe_window.memory_bytes
 
     @property
     def last_lsn(self) -> int:
@@ -538,11 +538,11 @@ class PartitionMachine:
 
         With `repeat`, unchanged leases are returned too, if there are any.
         """
-        is_repeated = repeat and (self.queues.delivered or self.queues.in_flight.count)
-        if self.queues.deliveries_changed == self._leases_sent and not is_repeated:
+        is_repeated = repeat and (self.queues.table.delivered or self.queues.table.in_flight.count)
+        if self.queues.table.deliveries_changed == self._leases_sent and not is_repeated:
             return None
-        self._leases_sent = self.queues.deliveries_changed
-        return encode_leases(self.queues.delivered.values(), self.queues.in_flight)
+        self._leases_sent = self.queues.table.deliveries_changed
+        return encode_leases(self.queues.table.delivered.values(), self.queues.table.in_flight)
 
     # Replication
 
@@ -596,11 +596,11 @@ class PartitionMachine:
                 self._release_storing(item)
                 self.dedupe_window.remove(item.groups)  # The IDs can be used again.
             elif type(item) is RemovalBatch:
-                self.queues.unsettle_all(item.spans, now_ms)
+                self.queues.leases.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:
-                    self.queues.restore_purged(item.purged, now_ms)
+                    self.queues.purges.on_rejected(item.purged, now_ms)
                 if item.purging is not None:
-                    self.queues.end_purge(item.purging.op.queue, now_ms)
+                    self.queues.purges.end(item.purging.op.queue, now_ms)
             elif item.on_reject is not None:
                 item.on_reject()
             self._finish(item, None)
@@ -616,7 +616,7 @@ class PartitionMachine:
             elif type(item) is RemovalBatch:
                 self.queues.remove_all(item.spans, now_ms)
                 if item.purged is not None:
-                    self.queues.commit_purged(item.purged)
+                    self.queues.purges.on_committed(item.purged)
                 if item.expired or item.purged_count:
                     self._record_drops(item)
                 self.finished += item.results
@@ -700,7 +700,7 @@ class PartitionMachine:
 
     def collect(self) -> None:
         """Collect grants and removals from `queues`. Call this after using `queues` directly."""
-        if not (self.queues.grants or self.queues.removals):
+        if not (self.queues.dispatcher.grants or self.queues.table.removals):
             return
         grants, removals = self.queues.drain()
         if grants:

@@ -26,15 +26,9 @@ from message_queue.core.delivery.message import (
     encode_meta,
     have_same_meta,
 )
-from message_queue.core.delivery.results import (
-    Result,
-)
+from message_queue.core.delivery.results import Result
 from message_queue.core.ids import unpack_lsn
-from message_queue.core.operations import (
-    NewMessage,
-    Produce,
-    Purge,
-)
+from message_queue.core.operations import NewMessage, Produce, Purge
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
 from message_queue.core.sequence_sets import SequenceSet, Spans
 

@@ -11,15 +11,9 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
-from message_queue.core.delivery.backlog import (
-    SLOT_BYTES,
-    IndexEntry,
-    IndexView,
-    WaitingBatches,
-)
+from message_queue.core.delivery.backlog import SLOT_BYTES, IndexView, WaitingBatches
 from message_queue.core.delivery.in_flight import (
     IN_FLIGHT_BYTES,
-    Grant,
     InFlightBatch,
     InFlightBatches,
     Leased,
@@ -49,7 +43,6 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.queue_state import QueueState, precedes
 from message_queue.core.operations import Ticket
-from message_queue.core.sequence_sets import SequenceSet
 
 ENTRY_BYTES = 640
 """The measured memory overhead of an entry, in addition to its body."""
@@ -60,13 +53,23 @@ MAX_ACTIVATED = 256
 """Backlog messages are activated in groups of `MIN_ACTIVATED` to `MAX_ACTIVATED`."""
 CHUNK_BITS = 10
 """A chunk has 1,024 LSNs. No batch crosses a chunk boundary."""
+SLICE_SIZE = 1000
+"""The number of entries that one step of a purge or of expiry may process.
+
+Processing this many blocks the event loop for a few milliseconds.
+"""
 
 
 class QueueTable:
     """The queues of one partition and the location of each message.
 
-    This is the bottom layer of `PartitionQueues`. It provides statistics, state transitions and
-    conversions between the three representations of a message, but never serves a consumer.
+    The table provides statistics, state transitions and conversions between the three
+    representations of a message, but never serves a consumer.
+
+    These invariants hold:
+
+    * A message is in exactly one place: an entry, an in-flight batch or a backlog.
+    * Every DELAYED or LEASED entry and every LEASED batch has a timer at or before its `due_ms`.
 
     Args:
         epoch: The epoch that this node leads.
@@ -94,27 +97,9 @@ class QueueTable:
         """A counter that increases whenever `delivered` or the batches change."""
         self.resident_bytes = 0
         """The total size of the active messages' bodies that are in memory."""
-        self.paused = False
-        """Whether delivery to waiting consumers is suspended because the leader lease is in doubt.
-        """
-        self.purging = SequenceSet()
-        """Purged backlog messages whose removal has not committed yet."""
         self.timers = Timers()
-        self._retention_due_ms: dict[str, int] = {}
-        """Maps a queue to the time when the oldest message in its backlog may expire."""
-        self._needs_retention_timer: dict[str, deque[MessageEntry]] = {}
-        """Maps a queue to the entries that have no timer for its new retention yet."""
-        self._expiring: dict[str, QueueState] = {}
-        """Queues in which a consume stopped because it met `SLICE_SIZE` expired messages.
-
-        The next `tick` serves their waiting consumers.
-        """
-        self._queue_by_token: dict[int, QueueState] = {}
-        """The queue in which each long poll waits."""
         self.removals: list[Removal] = []
-        """The expired and exhausted messages that `drain` has not returned yet."""
-        self.grants: list[Grant] = []
-        """The deliveries to waiting consumers that `drain` has not returned yet."""
+        """The expired and exhausted messages that the machine has not collected yet."""
 
     # Statistics
 
@@ -184,21 +169,22 @@ class QueueTable:
         batch_overhead = IN_FLIGHT_BYTES * self.in_flight.count + SLOT_BYTES * self.in_flight.bodies
         return self.resident_bytes + self.waiting_batches.bytes + entry_overhead + batch_overhead
 
-    def _get_or_create_queue(self, name: str) -> QueueState:
+    def get_or_create_queue(self, name: str) -> QueueState:
+        """Return a queue, and create it with the default settings if necessary."""
         queue = self.by_name.get(name)
         if queue is None:
             queue = self.by_name[name] = QueueState(name)
         return queue
 
-    def _drop_if_idle(self, queue: QueueState) -> None:
+    def drop_if_idle(self, queue: QueueState) -> None:
         """Forget a queue that has no settings, messages, waiters or purges."""
         if not (queue.used or queue.waiters or queue.configured or queue.purges):
             self.by_name.pop(queue.name, None)
-            self._retention_due_ms.pop(queue.name, None)
 
     # State transitions
 
-    def _transition(self, queue: QueueState, entry: MessageEntry, state: State) -> None:
+    def transition(self, queue: QueueState, entry: MessageEntry, state: State) -> None:
+        """Change an entry's state, and update the counts."""
         if state not in TRANSITIONS[entry.state]:
             raise AssertionError(f"invalid transition from {entry.state.name} to {state.name}")
         queue.counts[entry.state] -= 1
@@ -210,30 +196,34 @@ class QueueTable:
             self.deliveries_changed += 1
         entry.state = state
 
-    def _delay_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
-        self._transition(queue, entry, DELAYED)
+    def delay_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
+        """Make an entry DELAYED, and set the timer that ends the delay."""
+        self.transition(queue, entry, DELAYED)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.lsn)
 
-    def _lease_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
-        self._transition(queue, entry, LEASED)
+    def lease_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
+        """Make an entry LEASED, and set the timer that ends the lease."""
+        self.transition(queue, entry, LEASED)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.lsn)
 
-    def _begin_removal(self, queue: QueueState, entry: MessageEntry, reason: RemovalReason) -> None:
-        self._transition(queue, entry, SETTLING)
+    def begin_removal(self, queue: QueueState, entry: MessageEntry, reason: RemovalReason) -> None:
+        """Make an expired or exhausted entry SETTLING, and add it to `removals`."""
+        self.transition(queue, entry, SETTLING)
         if reason is EXHAUSTED:
             entry.move = Move.PLANNED
         self.removals.append(Removal(entry, reason))
 
-    def _set_settling(self, batch: InFlightBatch, settling: bool) -> None:
+    def set_settling(self, batch: InFlightBatch, settling: bool) -> None:
+        """Move a whole batch from LEASED to SETTLING, or back."""
         counts = self.by_name[batch.queue].counts
         counts[batch.state] -= batch.count
         batch.settling = settling
         counts[batch.state] += batch.count
         self.deliveries_changed += 1
 
-    def _trim_timers(self) -> None:
+    def trim_timers(self) -> None:
         """Rebuild the timers if too many are stale. Every extended lease leaves one behind."""
         if self.timers.needs_rebuild(len(self.entries) + self.in_flight.count):
             self.timers.replace(self._required_timers())
@@ -248,23 +238,9 @@ class QueueTable:
         for batch in self.in_flight:
             yield batch.due_ms, batch.first
 
-    def _watch_retention(self, queue: QueueState) -> IndexEntry | None:
-        """Schedule a check for when a backlog's oldest message expires, and return that message.
-
-        Return None if the queue has no retention or no backlog.
-        """
-        retention_ms = queue.settings.retention_ms
-        lsn = queue.backlog.oldest() if retention_ms is not None else None
-        index_entry = self.waiting_batches.entry(lsn) if lsn is not None else None
-        if index_entry is None or retention_ms is None:
-            self._retention_due_ms.pop(queue.name, None)
-        else:
-            self._retention_due_ms[queue.name] = index_entry.enqueued_ms + retention_ms
-        return index_entry
-
     # Activating messages
 
-    def _add_entry(
+    def add_entry(
         self, queue: QueueState, entry: MessageEntry, target: deque[MessageEntry]
     ) -> None:
         """Register a new entry and append it to `target`."""
@@ -276,14 +252,14 @@ class QueueTable:
         if expires_ms := queue.expires_ms(entry):
             self.timers.add(expires_ms, entry.lsn)
 
-    def _get_entry(self, lsn: int) -> MessageEntry | None:
+    def get_entry(self, lsn: int) -> MessageEntry | None:
         """Return the entry for an LSN, creating it from a batch or the backlog if necessary."""
         entry = self.entries.get(lsn)
         if entry is not None:
             return entry
         batch = self.in_flight.find(lsn)
         if batch is not None:
-            return self._dissolve_batch(self._split_batch(batch, lsn, lsn))[0]
+            return self.dissolve_batch(self.split_batch(batch, lsn, lsn))[0]
         index_entry = self.waiting_batches.entry(lsn)
         queue = self.by_name.get(index_entry.queue) if index_entry is not None else None
         if (
@@ -299,18 +275,18 @@ class QueueTable:
         """Create READY entries for messages that have just left the backlog."""
         for entry in self.waiting_batches.take_entries(queue.name, priority, first, last):
             queue.backlog.bytes -= entry.body_bytes
-            self._add_entry(queue, entry, queue.activated)
+            self.add_entry(queue, entry, queue.activated)
             entry.state = READY
             queue.ready.push(entry)
         queue.counts[READY] += last - first + 1
 
-    def _activate_first(self, queue: QueueState, priority: int, limit: int) -> None:
+    def activate_first(self, queue: QueueState, priority: int, limit: int) -> None:
         """Activate about `limit` messages from the start of a backlog."""
         limit = min(max(limit, MIN_ACTIVATED), MAX_ACTIVATED)
         for first, last in queue.backlog.take_first(priority, limit, None):
             self._activate(queue, priority, first, last)
 
-    def _next_entry(self, queue: QueueState, limit: int) -> MessageEntry | None:
+    def next_entry(self, queue: QueueState, limit: int) -> MessageEntry | None:
         """Return the next entry to deliver without removing it.
 
         `limit` is the number of messages that the caller wants, so that they can be activated
@@ -320,7 +296,7 @@ class QueueTable:
         head = queue.backlog.head()
         if head is None or (entry is not None and precedes(entry, head)):
             return entry
-        self._activate_first(queue, head[0], limit)
+        self.activate_first(queue, head[0], limit)
         return queue.ready.peek()
 
     def browse(self, queue_name: str, limit: int) -> list[MessageEntry]:
@@ -333,7 +309,7 @@ class QueueTable:
             head = queue.backlog.head()
             if head is None or (len(entries) >= limit and precedes(entries[-1], head)):
                 return entries
-            self._activate_first(queue, head[0], limit)
+            self.activate_first(queue, head[0], limit)
 
     def browse_behind(
         self, queue_name: str, heads: Iterable[MessageEntry], limit: int
@@ -369,14 +345,14 @@ class QueueTable:
 
     # In-flight batches
 
-    def _take_batches(self, queue: QueueState, limit: int, max_bytes: int) -> list[InFlightBatch]:
+    def take_batches(self, queue: QueueState, limit: int, max_bytes: int) -> list[InFlightBatch]:
         """Take up to `limit` messages from the head of the backlog as batches.
 
         Stop at the first message that must follow a READY entry, and when `max_bytes` is used up. A
         cached batch may exceed that size. Return nothing if the queue has a retention, because
         expiry needs entries.
 
-        The batches are not yet included in any count. Pass them to `_lease_batches`.
+        The batches are not yet included in any count. Pass them to `lease_batches`.
         """
         head = queue.backlog.head()
         if head is None or queue.settings.retention_ms is not None:
@@ -398,7 +374,7 @@ class QueueTable:
                 queue.backlog.add_run(first, last + 1 - first, head[0], 0)
         return batches
 
-    def _lease_batches(
+    def lease_batches(
         self,
         queue: QueueState,
         batches: list[InFlightBatch],
@@ -424,7 +400,7 @@ class QueueTable:
         self.deliveries_changed += 1
         return messages
 
-    def _split_spans(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
+    def split_spans(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
         """Yield the active messages in the spans, as batches split to fit or as single LSNs."""
         for lsn, last in spans:
             while lsn <= last:
@@ -433,11 +409,11 @@ class QueueTable:
                     yield lsn
                     lsn += 1
                 else:
-                    batch = self._split_batch(batch, lsn, min(last, batch.last))
+                    batch = self.split_batch(batch, lsn, min(last, batch.last))
                     lsn += batch.count
                     yield batch
 
-    def _split_batch(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
+    def split_batch(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
         """Return the messages `first` to `last` of a batch as a separate batch."""
         if first == batch.first and last == batch.last:
             return batch
@@ -446,21 +422,21 @@ class QueueTable:
             self.timers.add(piece.due_ms, piece.first)
         return selected
 
-    def _dissolve_batch(self, batch: InFlightBatch) -> list[MessageEntry]:
+    def dissolve_batch(self, batch: InFlightBatch) -> list[MessageEntry]:
         """Replace a batch with one entry per message, in the same state, and return the entries."""
         queue = self.by_name[batch.queue]
         entries = batch_entries(batch)
-        self._remove_batch(queue, batch)
+        self.remove_batch(queue, batch)
         for entry in entries:
             stored = self.waiting_batches.stored_entry(entry.lsn) if batch.meta is None else None
             if stored is not None:
                 entry.enqueued_ms = stored.enqueued_ms
-            self._add_entry(queue, entry, queue.activated)
+            self.add_entry(queue, entry, queue.activated)
             self.delivered[entry.lsn] = entry
             self.timers.add(entry.due_ms, entry.lsn)
         return entries
 
-    def _remove_batch(self, queue: QueueState, batch: InFlightBatch) -> None:
+    def remove_batch(self, queue: QueueState, batch: InFlightBatch) -> None:
         """Remove a batch and subtract its bodies from the byte counts."""
         self.in_flight.remove(batch)
         queue.bytes -= batch.body_bytes

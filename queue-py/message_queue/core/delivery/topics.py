@@ -280,7 +280,7 @@ class PartitionTopics:
             return
         if (
             any(subscriber.is_stalled for subscriber in subscribers)
-            or self._machine.queues.backlog_count_after(
+            or self._machine.queues.table.backlog_count_after(
                 TOPIC_LOG_PREFIX + topic.name, min(progress.values())
             )
             > MAX_BATCH
@@ -339,7 +339,9 @@ class PartitionTopics:
     def pending(self, topic: Topic, subscriber: Subscriber, after: int = 0) -> int:
         """Return the length of the log after a subscriber's position, whatever its filter skips."""
         log_name = TOPIC_LOG_PREFIX + topic.name
-        return self._machine.queues.backlog_count_after(log_name, max(subscriber.position, after))
+        return self._machine.queues.table.backlog_count_after(
+            log_name, max(subscriber.position, after)
+        )
 
     def describe(
         self, topic: Topic, after: int = 0, queues: Sequence[str] | None = None

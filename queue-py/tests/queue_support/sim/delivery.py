@@ -133,7 +133,7 @@ class DeliveryNode(SimNode):
             if reply is None or not serving:
                 if reply is not None:
                     reply.resolve(("moved", None))
-                machine.queues.release_all(receipts_of(grant.entries), self.cluster_ms())
+                machine.queues.leases.release_all(receipts_of(grant.entries), self.cluster_ms())
             else:
                 self.host.cover("granted_to_a_waiter")
                 reply.resolve(self.render(partition, grant.entries))
@@ -184,7 +184,7 @@ class DeliveryNode(SimNode):
                 del self.polls[key]
                 machine = self.machines.get(key[0])
                 if machine is not None and machine.epoch == key[1]:
-                    machine.queues.cancel(key[2])
+                    machine.queues.dispatcher.cancel(key[2])
                 reply.resolve([])
         for partition, machine in list(self.machines.items()):
             if machine.is_due(self.cluster_ms()) and self.core.may_serve(partition, now_ms):
@@ -220,12 +220,14 @@ class DeliveryNode(SimNode):
             case Nack():
                 response = render_optional(machine.nack(op, self.cluster_ms()))
             case Consume(queue, limit, _, wait_ms, visibility_ms):
-                leased = machine.queues.take(queue, limit, visibility_ms, self.cluster_ms())
+                leased = machine.queues.dispatcher.take(
+                    queue, limit, visibility_ms, self.cluster_ms()
+                )
                 if leased or not wait_ms:
                     response = self.render(partition, leased)
                 else:
                     self.polls[key] = (reply, now_ms + wait_ms)
-                    machine.queues.wait(token, queue, limit, visibility_ms)
+                    machine.queues.dispatcher.wait(token, queue, limit, visibility_ms)
                     self.process_results(partition)
                     return
             case _:

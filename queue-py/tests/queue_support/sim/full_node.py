@@ -452,7 +452,7 @@ class SimCluster:
             for leader in node.leaders.values():
                 if len(leader.batches) > 1:
                     self.coverage.hit("two_batches_in_flight")
-                if leader.machine.queues.waiting_batches.bytes:
+                if leader.machine.queues.table.waiting_batches.bytes:
                     self.coverage.hit("waiting_batches")
 
     def _check_single_leader(self, running: list[tuple[QueueNode, Process]]) -> None:
@@ -460,7 +460,7 @@ class SimCluster:
         serving: set[int] = set()
         for node, process in running:
             for partition, leader in node.leaders.items():
-                if leader.machine.queues.held and node.replicator.may_serve(
+                if leader.machine.queues.table.held and node.replicator.may_serve(
                     partition, process.now_ms()
                 ):
                     assert partition not in serving, f"partition {partition} has two leaders"

@@ -32,7 +32,7 @@ class Harness:
         self.now = 0
 
     def take(self, *, prefetch: bool = True) -> MessageEntry:
-        [entry] = flatten_entries(self.queues.take("q", 1, LEASE_MS, self.now, prefetch))
+        [entry] = flatten_entries(self.queues.dispatcher.take("q", 1, LEASE_MS, self.now, prefetch))
         check(self.queues)
         return entry
 
@@ -43,7 +43,7 @@ class Harness:
 
     def begin_work(self, entry: MessageEntry) -> Verdict:
         receipt = Receipt(entry.epoch, entry.attempt)
-        return self.queues.extend(1, receipt, LEASE_MS, self.now, begun=True)
+        return self.queues.leases.extend(1, receipt, LEASE_MS, self.now, begun=True)
 
     @property
     def is_dead_lettered(self) -> bool:
@@ -75,9 +75,9 @@ def test_work_can_begin_under_maximum_lease() -> None:
     harness = Harness()
     entry = harness.take()
     receipt = Receipt(entry.epoch, entry.attempt)
-    assert harness.queues.extend(1, receipt, MAX_LEASE_MS, 1, begun=True) is Verdict.DONE
+    assert harness.queues.leases.extend(1, receipt, MAX_LEASE_MS, 1, begun=True) is Verdict.DONE
     assert entry.due_ms == MAX_LEASE_MS
-    assert harness.queues.extend(1, receipt, 1, MAX_LEASE_MS, begun=True) is Verdict.TOO_LONG
+    assert harness.queues.leases.extend(1, receipt, 1, MAX_LEASE_MS, begun=True) is Verdict.TOO_LONG
 
 
 def test_delivery_without_prefetch_is_an_attempt() -> None:
@@ -95,7 +95,7 @@ def test_nack_clears_suspect_flag() -> None:
         harness.expire_lease()
     assert harness.take().suspect
     harness.queues.configure("q", Settings(max_deliveries=4, dead_letter="d"), 0)
-    harness.queues.nack(1, None, 0, harness.now)
+    harness.queues.leases.nack(1, None, 0, harness.now)
     assert not harness.take().suspect
 
 
@@ -105,10 +105,10 @@ def test_resumed_lease_can_be_released_or_expire() -> None:
         entry = harness.take()
         receipt = Receipt(entry.epoch, entry.attempt)
         harness.expire_lease()
-        assert harness.queues.extend(1, receipt, LEASE_MS, harness.now) is Verdict.DONE
+        assert harness.queues.leases.extend(1, receipt, LEASE_MS, harness.now) is Verdict.DONE
         check(harness.queues)
         if ending == "release":
-            harness.queues.release(1, receipt, harness.now)
+            harness.queues.leases.release(1, receipt, harness.now)
         else:
             harness.expire_lease()
         check(harness.queues)
@@ -119,14 +119,16 @@ def test_returned_message_cannot_be_extended() -> None:
     """The extension may still be in flight on another connection when the message is returned."""
     harness = Harness()
     for return_message in (
-        harness.queues.release,
-        lambda lsn, returned_receipt, now: harness.queues.nack(lsn, returned_receipt, 0, now),
+        harness.queues.leases.release,
+        lambda lsn, returned_receipt, now: harness.queues.leases.nack(
+            lsn, returned_receipt, 0, now
+        ),
     ):
         entry = harness.take()
         receipt = Receipt(entry.epoch, entry.attempt)
         return_message(1, receipt, harness.now)
-        assert harness.queues.extend(1, receipt, LEASE_MS, harness.now) is Verdict.NOT_LEASED
-        assert harness.queues.counts("q").ready == 1
+        assert harness.queues.leases.extend(1, receipt, LEASE_MS, harness.now) is Verdict.NOT_LEASED
+        assert harness.queues.table.counts("q").ready == 1
 
 
 def test_successor_counts_attempts_like_previous_leader() -> None:
@@ -136,7 +138,7 @@ def test_successor_counts_attempts_like_previous_leader() -> None:
         if begun:
             harness.begin_work(entry)
         leases = decode_leases(
-            encode_leases(harness.queues.delivered.values(), harness.queues.in_flight)
+            encode_leases(harness.queues.table.delivered.values(), harness.queues.table.in_flight)
         )
         successor = Harness()
         successor.queues = PartitionQueues(EPOCH + 1)
@@ -144,7 +146,7 @@ def test_successor_counts_attempts_like_previous_leader() -> None:
             MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0
         )
         for lease in leases:
-            successor.queues.restore_lease(lease, 0)
+            successor.queues.leases.restore(lease, 0)
         successor.expire_lease()
         assert successor.take().counted_attempts == expected_attempt
 
@@ -153,14 +155,15 @@ def test_successor_accepts_extension_of_unknown_lease() -> None:
     successor = Harness()
     successor.now = 1
     assert (
-        successor.queues.extend(1, Receipt(EPOCH - 1, 2), LEASE_MS, successor.now) is Verdict.DONE
+        successor.queues.leases.extend(1, Receipt(EPOCH - 1, 2), LEASE_MS, successor.now)
+        is Verdict.DONE
     )
     check(successor.queues)
-    assert successor.queues.counts("q").in_flight == 1
+    assert successor.queues.table.counts("q").in_flight == 1
     successor.expire_lease()
     assert successor.take().attempt == 3
     for forged in (None, Receipt(EPOCH, 1), Receipt(-1, -1)):
-        assert Harness().queues.extend(1, forged, LEASE_MS, 0) in (
+        assert Harness().queues.leases.extend(1, forged, LEASE_MS, 0) in (
             Verdict.NOT_LEASED,
             Verdict.OVERTAKEN,
         )

@@ -47,7 +47,7 @@ def store(
 
 def take(queues: PartitionQueues, limit: int, now: int = 0) -> list[int]:
     """Lease up to `limit` messages, check their bodies and return their LSNs."""
-    taken = flatten_entries(queues.take("q", limit, 100, now))
+    taken = flatten_entries(queues.dispatcher.take("q", limit, 100, now))
     check(queues)
     assert [entry.body for entry in taken] == [body(entry.lsn) for entry in taken]
     return [entry.lsn for entry in taken]
@@ -92,13 +92,13 @@ def test_single_takes_order_backlog_and_delayed_messages() -> None:
 def test_purge_frees_backlog_memory() -> None:
     queues = PartitionQueues(3)
     store(queues, 1)
-    assert queues.memory_bytes >= sum(len(body(lsn)) for lsn in range(1, RUN_LENGTH + 1))
-    active_spans, purged_backlog, _ = queues.purge("q", RUN_LENGTH, 1000)
+    assert queues.table.memory_bytes >= sum(len(body(lsn)) for lsn in range(1, RUN_LENGTH + 1))
+    active_spans, purged_backlog, _ = queues.purges.take_slice("q", RUN_LENGTH, 1000)
     assert purged_backlog is not None
     assert not active_spans
-    queues.commit_purged(purged_backlog)
+    queues.purges.on_committed(purged_backlog)
     check(queues)
-    assert queues.memory_bytes == QUEUE_BYTES
+    assert queues.table.memory_bytes == QUEUE_BYTES
 
 
 class LaggingIndex:
@@ -123,12 +123,14 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     queues = PartitionQueues(3, index_view)
     for first in (1, 1 + RUN_LENGTH):
         store(queues, first, keep_bodies=False)
-    assert len(queues.entries) == 0
-    assert sorted(queues.waiting_batches.lsns()) == list(range(1, 1 + 2 * RUN_LENGTH))
+    assert len(queues.table.entries) == 0
+    assert sorted(queues.table.waiting_batches.lsns()) == list(range(1, 1 + 2 * RUN_LENGTH))
     index_view.upto = 1 + RUN_LENGTH
     store(queues, 1 + 2 * RUN_LENGTH, keep_bodies=False)
-    assert sorted(queues.waiting_batches.lsns()) == list(range(1 + RUN_LENGTH, 1 + 3 * RUN_LENGTH))
-    first, *others = queues.take("q", 2 * RUN_LENGTH, 100, 0)
+    assert sorted(queues.table.waiting_batches.lsns()) == list(
+        range(1 + RUN_LENGTH, 1 + 3 * RUN_LENGTH)
+    )
+    first, *others = queues.dispatcher.take("q", 2 * RUN_LENGTH, 100, 0)
     assert isinstance(first, InFlightBatch)
     assert (first.first, first.count, first.bodies) == (1, RUN_LENGTH, None), (
         "the bodies are read from disk"
@@ -136,8 +138,8 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     assert [entry.body for entry in flatten_entries(others)] == [body(lsn) for lsn in range(21, 41)]
     index_view.upto = 10 * RUN_LENGTH
     store(queues, 1 + 3 * RUN_LENGTH, keep_bodies=False)
-    assert list(queues.waiting_batches.lsns()) == []
-    assert queues.waiting_batches.bytes == 0
+    assert list(queues.table.waiting_batches.lsns()) == []
+    assert queues.table.waiting_batches.bytes == 0
 
 
 def produce(machine: PartitionMachine, now_ms: int, body: bytes, **fields: int) -> None:
@@ -229,7 +231,7 @@ def test_acks_share_one_record_and_wait_for_commit() -> None:
     machine.on_committed(6, 0)
     responses = [(token, render_optional(result)) for token, result in machine.finished]
     assert responses == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
-    assert machine.queues.length("q") == 2
+    assert machine.queues.table.length("q") == 2
 
 
 def test_messages_for_different_queues_do_not_share_a_meta() -> None:
@@ -238,4 +240,4 @@ def test_messages_for_different_queues_do_not_share_a_meta() -> None:
         assert machine.produce(0, Produce(queue, (NewMessage(b"1"),)), 100, 5_100) is None
     machine.on_proposed(machine.take_batch(1 << 20)[1], 1, 100)
     machine.on_committed(3, 100)
-    assert (machine.queues.length("q"), machine.queues.length("r")) == (2, 1)
+    assert (machine.queues.table.length("q"), machine.queues.table.length("r")) == (2, 1)

@@ -115,7 +115,7 @@ def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
     responses = harness.store()
     assert [status(responses[token]) for token in (2, 3, 4)] == [201, 201, 200]
     assert harness.acked_puts == 2, "only the first message and its dedupe mark are removed"
-    assert harness.machine.queues.length("q") == 2
+    assert harness.machine.queues.table.length("q") == 2
     for token, dedupe_id in ((5, "proposed"), (6, "batched"), (7, "early")):
         harness.produce(token, dedupe_id)
     responses = harness.store()

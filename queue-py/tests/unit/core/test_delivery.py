@@ -36,7 +36,9 @@ def put(queues: PartitionQueues, lsn: int, now: int = 0, **fields: Any) -> None:
 
 
 def take(queues: PartitionQueues, limit: int = 10, lease_ms: int = 100, now: int = 0) -> list[int]:
-    lsns = [entry.lsn for entry in flatten_entries(queues.take("q", limit, lease_ms, now))]
+    lsns = [
+        entry.lsn for entry in flatten_entries(queues.dispatcher.take("q", limit, lease_ms, now))
+    ]
     check(queues)
     return lsns
 
@@ -57,7 +59,7 @@ def test_group_is_blocked_while_head_is_in_flight() -> None:
     put(queues, 2, group="g")
     put(queues, 3)
     assert take(queues) == [3]
-    assert queues.settle(1, None) is Verdict.DONE
+    assert queues.leases.settle(1, None) is Verdict.DONE
     assert take(queues) == [], "the ack is not stored yet"
     queues.remove_all([(1, 1)], 0)
     assert take(queues) == [2]
@@ -69,7 +71,7 @@ def test_group_is_blocked_by_delayed_or_nacked_head() -> None:
     assert take(queues) == []
     queues.tick(50)
     assert take(queues, now=50) == [1]
-    queues.nack(1, None, 30, 60)
+    queues.leases.nack(1, None, 30, 60)
     assert take(queues, now=60) == []
     queues.tick(90)
     assert take(queues, now=90) == [1]
@@ -79,11 +81,11 @@ def test_group_is_blocked_by_delayed_or_nacked_head() -> None:
 
 def test_waiters_are_served_in_order() -> None:
     queues = make_queues()
-    queues.wait(7, "q", 2, 100)
-    queues.wait(8, "q", 2, 100)
+    queues.dispatcher.wait(7, "q", 2, 100)
+    queues.dispatcher.wait(8, "q", 2, 100)
     put(queues, 1)
     assert drain_grants(queues) == {7: [1]}
-    queues.cancel(8)
+    queues.dispatcher.cancel(8)
     put(queues, 2)
     assert drain_grants(queues) == {}
     assert take(queues) == [2]
@@ -91,7 +93,7 @@ def test_waiters_are_served_in_order() -> None:
 
 def test_new_consumer_does_not_overtake_waiter() -> None:
     queues = make_queues()
-    queues.wait(7, "q", 1, 100)
+    queues.dispatcher.wait(7, "q", 1, 100)
     assert take(queues) == []
     put(queues, 1, ready_at_ms=10)
     assert drain_grants(queues) == {}
@@ -101,13 +103,13 @@ def test_new_consumer_does_not_overtake_waiter() -> None:
 
 def test_waiters_are_served_only_after_resume() -> None:
     queues = make_queues()
-    queues.wait(7, "q", 1, 100)
-    queues.wait(8, "q", 1, 100)
-    queues.paused = True
+    queues.dispatcher.wait(7, "q", 1, 100)
+    queues.dispatcher.wait(8, "q", 1, 100)
+    queues.dispatcher.paused = True
     put(queues, 1)
     put(queues, 2)
     assert drain_grants(queues) == {}
-    queues.resume(0)
+    queues.dispatcher.resume(0)
     assert drain_grants(queues) == {7: [1], 8: [2]}
 
 
@@ -116,29 +118,29 @@ def test_expired_lease_keeps_order_and_wakes_waiter() -> None:
     assert take(queues, 1) == [1]
     queues.tick(100)
     assert take(queues, now=100) == [1, 2]
-    queues.wait(7, "q", 10, 100)
+    queues.dispatcher.wait(7, "q", 10, 100)
     queues.tick(200)
     assert drain_grants(queues) == {7: [1]}
-    assert [queues.entries[lsn].attempt for lsn in (1, 2)] == [3, 1]
+    assert [queues.table.entries[lsn].attempt for lsn in (1, 2)] == [3, 1]
 
 
 def test_released_delivery_is_not_an_attempt() -> None:
     queues = make_queues(1)
     take(queues)
-    queues.release(1, Receipt(EPOCH, 1), 0)
+    queues.leases.release(1, Receipt(EPOCH, 1), 0)
     check(queues)
-    assert queues.entries[1].counted_attempts == 0
+    assert queues.table.entries[1].counted_attempts == 0
     take(queues)
-    queues.release(1, Receipt(EPOCH, 99), 0)
+    queues.leases.release(1, Receipt(EPOCH, 99), 0)
     assert take(queues) == [], "a receipt of another delivery releases nothing"
 
 
 def test_lease_is_limited_to_twelve_hours() -> None:
     queues = make_queues(1)
     take(queues, lease_ms=1000)
-    assert queues.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 0) is Verdict.DONE
-    assert queues.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 1) is Verdict.TOO_LONG
-    assert queues.extend(1, Receipt(EPOCH, 1), 0, 1) is Verdict.DONE
+    assert queues.leases.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 0) is Verdict.DONE
+    assert queues.leases.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 1) is Verdict.TOO_LONG
+    assert queues.leases.extend(1, Receipt(EPOCH, 1), 0, 1) is Verdict.DONE
     assert take(queues, now=1) == [1], "extending by 0 returns the message"
 
 
@@ -146,7 +148,7 @@ def test_time_jump_ends_delays_but_not_leases() -> None:
     queues = make_queues(1, 2)
     assert take(queues, limit=1, lease_ms=100) == [1]
     put(queues, 3, ready_at_ms=500)
-    queues.postpone(1_000)  # Cluster time jumps from 0 to 1000.
+    queues.leases.postpone(1_000)  # Cluster time jumps from 0 to 1000.
     queues.tick(1_099)
     assert take(queues, now=1_099) == [2, 3]
     queues.tick(1_100)
@@ -157,9 +159,9 @@ def test_expired_lease_can_be_resumed_before_redelivery() -> None:
     queues = make_queues(1)
     take(queues, lease_ms=10)
     queues.tick(20)
-    assert queues.extend(1, Receipt(EPOCH, 1), 100, 20) is Verdict.DONE
+    assert queues.leases.extend(1, Receipt(EPOCH, 1), 100, 20) is Verdict.DONE
     assert take(queues, now=20) == []
-    assert queues.settle(1, Receipt(EPOCH, 1)) is Verdict.DONE
+    assert queues.leases.settle(1, Receipt(EPOCH, 1)) is Verdict.DONE
 
 
 def test_new_retention_applies_to_existing_messages() -> None:
@@ -184,11 +186,11 @@ def test_acked_messages_leave_no_state_behind() -> None:
     queues = make_queues()
     for lsn in range(1, 5_001):
         queues.put(MessageEntry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
-        [entry] = flatten_entries(queues.take("q", 1, 30_000, 0))
-        queues.settle(entry.lsn, None)
+        [entry] = flatten_entries(queues.dispatcher.take("q", 1, 30_000, 0))
+        queues.leases.settle(entry.lsn, None)
         queues.remove_all([(entry.lsn, entry.lsn)], 0)
     check(queues)
-    assert queues.length("q") == 0
-    assert len(queues.timers.all()) <= 1_100, "stale timers are trimmed"
-    assert queues.delivered == {}
-    assert queues.resident_bytes == 0
+    assert queues.table.length("q") == 0
+    assert len(queues.table.timers.all()) <= 1_100, "stale timers are trimmed"
+    assert queues.table.delivered == {}
+    assert queues.table.resident_bytes == 0

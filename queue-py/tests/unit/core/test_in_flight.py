@@ -50,7 +50,7 @@ def make_queues(epoch: int = EPOCH, first: int = 1, **settings: int) -> Partitio
 
 
 def take(queues: PartitionQueues, now: int = 0, limit: int = COUNT) -> list[int]:
-    taken = flatten_entries(queues.take("q", limit, 100, now))
+    taken = flatten_entries(queues.dispatcher.take("q", limit, 100, now))
     check(queues)
     assert all(entry.body == body(entry.lsn) for entry in taken)
     return [entry.lsn for entry in taken]
@@ -58,57 +58,64 @@ def take(queues: PartitionQueues, now: int = 0, limit: int = COUNT) -> list[int]
 
 def test_browsing_in_flight_messages_changes_nothing() -> None:
     queues = make_queues()
-    queues.take("q", COUNT - 5, 100, 0)
-    queues.settle_span(1, 3, "3.1")
+    queues.dispatcher.take("q", COUNT - 5, 100, 0)
+    queues.leases.settle_span(1, 3, "3.1")
     in_flight_states = frozenset({State.LEASED, State.SETTLING})
-    browsed = flatten_entries(queues.browse_held("q", in_flight_states, 100))
+    browsed = flatten_entries(queues.table.browse_held("q", in_flight_states, 100))
     assert [entry.lsn for entry in browsed] == list(range(1, COUNT - 4))
-    assert queues.browse_held("q", frozenset({State.DELAYED}), 100) == []
-    assert queues.browse_held("another", in_flight_states, 100) == []
-    assert (queues.counts("q").in_flight, queues.counts("q").arrived) == (COUNT - 5, COUNT)
+    assert queues.table.browse_held("q", frozenset({State.DELAYED}), 100) == []
+    assert queues.table.browse_held("another", in_flight_states, 100) == []
+    assert (queues.table.counts("q").in_flight, queues.table.counts("q").arrived) == (
+        COUNT - 5,
+        COUNT,
+    )
     check(queues)
 
 
 def test_batch_has_one_lease_and_is_acked_at_once() -> None:
     queues = make_queues()
-    (batch,) = queues.take("q", COUNT, 100, 0)
+    (batch,) = queues.dispatcher.take("q", COUNT, 100, 0)
     assert isinstance(batch, InFlightBatch)
-    assert not queues.entries
-    assert len(queues.timers.all()) == 1
-    assert queues.settle_span(1, COUNT, "3.1") == [(1, COUNT, DONE)]
-    assert queues.settle_span(1, COUNT, "3.1") == [(1, COUNT, SETTLING)]
+    assert not queues.table.entries
+    assert len(queues.table.timers.all()) == 1
+    assert queues.leases.settle_span(1, COUNT, "3.1") == [(1, COUNT, DONE)]
+    assert queues.leases.settle_span(1, COUNT, "3.1") == [(1, COUNT, SETTLING)]
     check(queues)
     queues.remove_all([(1, COUNT)], 0)
     check(queues)
-    assert (queues.held, queues.memory_bytes, queues.counts("q").bytes) == (0, QUEUE_BYTES, 0)
+    assert (queues.table.held, queues.table.memory_bytes, queues.table.counts("q").bytes) == (
+        0,
+        QUEUE_BYTES,
+        0,
+    )
 
 
 def test_partial_ack_leaves_the_rest_leased() -> None:
     queues = make_queues()
     take(queues)
-    assert queues.settle_span(5, 8, "3.1") == [(5, 8, DONE)]
+    assert queues.leases.settle_span(5, 8, "3.1") == [(5, 8, DONE)]
     check(queues)
     queues.remove_all([(5, 8)], 0)
     check(queues)
     assert take(queues, now=99) == []
     queues.tick(100)
     assert take(queues, now=100) == [1, 2, 3, 4, *range(9, COUNT + 1)]
-    assert queues.settle_span(9, 9, "3.1") == [(9, 9, OVERTAKEN)]
+    assert queues.leases.settle_span(9, 9, "3.1") == [(9, 9, OVERTAKEN)]
 
 
 def test_wrong_receipt_acks_nothing() -> None:
     for text in ("3.2", "3.0", "4.1", "x", "2.1"):
         queues = make_queues()
         take(queues)
-        assert queues.settle_span(1, COUNT, text) == [(1, COUNT, OVERTAKEN)], text
-        assert queues.nack(4, Receipt(2, 1), 0, 0) is OVERTAKEN
+        assert queues.leases.settle_span(1, COUNT, text) == [(1, COUNT, OVERTAKEN)], text
+        assert queues.leases.nack(4, Receipt(2, 1), 0, 0) is OVERTAKEN
         check(queues)
 
 
 def test_settling_batch_is_not_redelivered_on_expiry() -> None:
     queues = make_queues()
     take(queues)
-    queues.settle_span(1, 10, None)
+    queues.leases.settle_span(1, 10, None)
     queues.tick(1_000)
     check(queues)
     assert take(queues, now=1_000) == list(range(11, COUNT + 1))
@@ -117,9 +124,9 @@ def test_settling_batch_is_not_redelivered_on_expiry() -> None:
 def test_nack_or_extend_takes_one_message_out_of_batch() -> None:
     queues = make_queues()
     take(queues)
-    assert queues.nack(7, Receipt(EPOCH, 1), 0, 0) is DONE
+    assert queues.leases.nack(7, Receipt(EPOCH, 1), 0, 0) is DONE
     check(queues)
-    assert queues.extend(9, Receipt(EPOCH, 1), 500, 0) is DONE
+    assert queues.leases.extend(9, Receipt(EPOCH, 1), 500, 0) is DONE
     check(queues)
     assert take(queues, limit=1) == [7]
     queues.tick(100)
@@ -131,26 +138,26 @@ def test_nack_or_extend_takes_one_message_out_of_batch() -> None:
 
 def test_released_batch_is_not_an_attempt_and_its_receipt_is_stale() -> None:
     queues = make_queues(max_deliveries=1)
-    spans = receipts_of(queues.take("q", COUNT, 100, 0))
-    queues.settle_span(3, 4, None)
-    queues.release_all(spans, 0)
+    spans = receipts_of(queues.dispatcher.take("q", COUNT, 100, 0))
+    queues.leases.settle_span(3, 4, None)
+    queues.leases.release_all(spans, 0)
     check(queues)
-    redelivered = flatten_entries(queues.take("q", COUNT, 100, 0))
+    redelivered = flatten_entries(queues.dispatcher.take("q", COUNT, 100, 0))
     assert [entry.lsn for entry in redelivered] == [1, 2, *range(5, COUNT + 1)]
     assert {entry.counted_attempts for entry in redelivered} == {1}
-    assert [verdict for *_, verdict in queues.settle_span(1, 2, "3.1")] == [OVERTAKEN] * 2
+    assert [verdict for *_, verdict in queues.leases.settle_span(1, 2, "3.1")] == [OVERTAKEN] * 2
     assert not queues.drain()[1]
 
 
 def test_rejected_ack_restores_the_lease() -> None:
     queues = make_queues()
     take(queues)
-    queues.settle_span(1, 10, None)
-    queues.settle_span(11, 15, None)
-    queues.unsettle_all([(1, 10)], 50)
+    queues.leases.settle_span(1, 10, None)
+    queues.leases.settle_span(11, 15, None)
+    queues.leases.unsettle_all([(1, 10)], 50)
     check(queues)
-    assert queues.counts("q").in_flight == COUNT
-    queues.unsettle_all([(11, 15)], 100)
+    assert queues.table.counts("q").in_flight == COUNT
+    queues.leases.unsettle_all([(11, 15)], 100)
     check(queues)
     assert take(queues, now=100) == [11, 12, 13, 14, 15]
     queues.tick(100)
@@ -160,7 +167,7 @@ def test_rejected_ack_restores_the_lease() -> None:
 def test_waiter_receives_whole_expired_batch() -> None:
     queues = make_queues()
     take(queues)
-    queues.wait(7, "q", COUNT, 100)
+    queues.dispatcher.wait(7, "q", COUNT, 100)
     queues.tick(100)
     (grant,) = queues.drain()[0]
     assert [entry.lsn for entry in flatten_entries(grant.entries)] == list(range(1, COUNT + 1))
@@ -180,18 +187,18 @@ def test_batch_is_dead_lettered_after_last_attempt() -> None:
 def test_purge_removes_leased_batches() -> None:
     queues = make_queues()
     take(queues)
-    spans, purged_backlog, _ = queues.purge("q", COUNT, 1000)
+    spans, purged_backlog, _ = queues.purges.take_slice("q", COUNT, 1000)
     assert (spans, purged_backlog) == ([(1, COUNT)], None)
     queues.tick(100)
     assert take(queues, now=100) == []
     queues.remove_all([(1, COUNT)], 100)
-    assert queues.held == 0
+    assert queues.table.held == 0
 
 
 def test_time_jump_does_not_shorten_batch_lease() -> None:
     queues = make_queues()
     take(queues)
-    queues.postpone(1_000)
+    queues.leases.postpone(1_000)
     queues.tick(1_099)
     assert take(queues, now=1_099) == []
     queues.tick(1_100)
@@ -201,16 +208,16 @@ def test_time_jump_does_not_shorten_batch_lease() -> None:
 def test_successor_honors_batch_lease_and_receipt() -> None:
     queues = make_queues()
     take(queues)
-    queues.settle_span(1, 4, None)  # This ack is uncommitted when the leader fails.
-    leases = decode_leases(encode_leases(queues.delivered.values(), queues.in_flight))
+    queues.leases.settle_span(1, 4, None)  # This ack is uncommitted when the leader fails.
+    leases = decode_leases(encode_leases(queues.table.delivered.values(), queues.table.in_flight))
     assert [(lease.lsn, lease.count) for lease in leases] == [(1, 4), (5, 16)]
     successor = make_queues(EPOCH + 1)
     for lease in leases:
-        successor.restore_lease(lease, 10)
+        successor.leases.restore(lease, 10)
         check(successor)
     # The messages that were being acked have no running lease, so they are redelivered.
     assert take(successor, now=10) == [1, 2, 3, 4]
-    assert successor.settle_span(6, 8, "3.1") == [(6, 8, DONE)]
+    assert successor.leases.settle_span(6, 8, "3.1") == [(6, 8, DONE)]
     successor.tick(100)
     assert take(successor, now=100, limit=30) == [5, *range(9, COUNT + 1)]
 
@@ -218,9 +225,9 @@ def test_successor_honors_batch_lease_and_receipt() -> None:
 def test_successor_honors_lease_of_partly_missing_batch() -> None:
     queues = make_queues()
     take(queues)
-    leases = decode_leases(encode_leases([], queues.in_flight))
+    leases = decode_leases(encode_leases([], queues.table.in_flight))
     successor = make_queues(EPOCH + 1, first=8)
-    successor.restore_lease(leases[0], 10)
+    successor.leases.restore(leases[0], 10)
     check(successor)
     assert take(successor, now=10, limit=30) == list(range(21, 28))
 
@@ -239,13 +246,13 @@ def test_shared_leases_are_limited() -> None:
 def test_late_or_duplicate_read_ahead_is_not_cached() -> None:
     queues = make_queues()
     meta, bodies = MessageMeta("q", 0, 7), [body(lsn) for lsn in range(1, COUNT + 1)]
-    memory_before = queues.memory_bytes
-    assert not queues.cache_bodies("q", 1, meta, bodies), "already cached"
+    memory_before = queues.table.memory_bytes
+    assert not queues.table.cache_bodies("q", 1, meta, bodies), "already cached"
     assert take(queues, limit=16) == list(range(1, 17))
-    assert not queues.cache_bodies("q", 1, meta, bodies[:16]), "already delivered"
-    assert not queues.cache_bodies("q", 15, meta, bodies[14:18]), "partly delivered"
-    assert not queues.cache_bodies("other", 17, meta, bodies[16:])
+    assert not queues.table.cache_bodies("q", 1, meta, bodies[:16]), "already delivered"
+    assert not queues.table.cache_bodies("q", 15, meta, bodies[14:18]), "partly delivered"
+    assert not queues.table.cache_bodies("other", 17, meta, bodies[16:])
     check(queues)
     assert take(queues) == [17, 18, 19, 20]
     queues.remove_all([(1, COUNT)], 0)
-    assert memory_before > queues.memory_bytes == QUEUE_BYTES
+    assert memory_before > queues.table.memory_bytes == QUEUE_BYTES

@@ -15,13 +15,13 @@ import pytest
 from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery import proposals
 from message_queue.core.delivery.in_flight import encode_leases, flatten_entries
-from message_queue.core.delivery.leasing import SLICE_SIZE
 from message_queue.core.delivery.machine import (
     MAX_PRODUCE_BATCH_BYTES,
     SETTINGS_PREFIX,
     PartitionMachine,
 )
 from message_queue.core.delivery.message import MessageEntry, Receipt, dead_letter_queue
+from message_queue.core.delivery.queue_table import SLICE_SIZE
 from message_queue.core.ids import message_id, pack_lsn, parse_id
 from message_queue.core.operations import (
     Configure,
@@ -140,7 +140,9 @@ class Harness:
         return parsed.lsn
 
     def take(self, queue: str, limit: int = 1, visibility_ms: int = 100) -> list[MessageEntry]:
-        taken = flatten_entries(self.machine.queues.take(queue, limit, visibility_ms, self.now))
+        taken = flatten_entries(
+            self.machine.queues.dispatcher.take(queue, limit, visibility_ms, self.now)
+        )
         self.drain()
         return taken
 
@@ -381,14 +383,14 @@ def test_settings_survive_failover_until_deleted() -> None:
     harness.produce("q", message("a"))
     harness.store()
     successor = harness.fail_over()
-    assert successor.machine.queues.settings("q").visibility_ms == 77
-    assert successor.machine.queues.settings("q").max_deliveries == 5
+    assert successor.machine.queues.table.settings("q").visibility_ms == 77
+    assert successor.machine.queues.table.settings("q").max_deliveries == 5
     successor.settings = dict(harness.settings)
     successor.machine.purge(7, Purge("q", delete=True), successor.now)
     successor.store()
     assert successor.body(7) == {"http": 200, "status": "deleted", "queue": "q", "messages": 1}
     assert successor.settings[SETTINGS_PREFIX + "q"] == b""
-    assert not successor.machine.queues.exists("q")
+    assert not successor.machine.queues.table.exists("q")
 
 
 def test_purge_removes_messages_and_dedupe_ids() -> None:
@@ -449,7 +451,7 @@ def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
     harness.machine.purge(77, Purge("q"), harness.now)
     late_token = harness.produce("q", message("new"))
     assert harness.take("q") == []
-    harness.machine.queues.wait(78, "q", 10, None)
+    harness.machine.queues.dispatcher.wait(78, "q", 10, None)
     while 77 not in harness.responses:
         held_before = len(harness.held)
         harness.propose()
@@ -463,7 +465,7 @@ def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
         == list(harness.held)
         == [harness.lsn(late_token)]
     )
-    assert harness.machine.queues.counts("q").bytes == len(message("new").body)
+    assert harness.machine.queues.table.counts("q").bytes == len(message("new").body)
 
 
 @pytest.mark.parametrize("kind", ["expiring", "backlog"])
@@ -492,9 +494,9 @@ def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
     late_token = harness.produce("q", message("new"))
     harness.store()
     taken = harness.take("q")
-    queues.wait(78, "q", 10, None)
+    queues.dispatcher.wait(78, "q", 10, None)
     while harness.machine.is_due(harness.now):
-        assert queues.counts("q").in_flight < 2 * SLICE_SIZE
+        assert queues.table.counts("q").in_flight < 2 * SLICE_SIZE
         harness.propose()
         harness.commit()
         for _ in range(3):  # Simulate disks that are slower than the ticks.
@@ -597,7 +599,7 @@ def test_restore_reports_unreadable_records_and_keeps_the_rest() -> None:
     held = [(lsn, meta, len(body)), (lsn + 1, b"\xc1", 0)]
     problems = machine.restore(held, {SETTINGS_PREFIX + "q": b"{"}, b"", 0)
     assert len(problems) == 2
-    assert machine.queues.length("q") == 1
+    assert machine.queues.table.length("q") == 1
 
 
 def test_spans_are_sorted_and_merged() -> None:

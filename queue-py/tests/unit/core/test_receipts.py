@@ -27,7 +27,7 @@ def make_queues() -> PartitionQueues:
 
 def take(queues: PartitionQueues, now: int = 0) -> tuple[Receipt, int]:
     """Lease the message, and return its receipt and the attempt number that the consumer sees."""
-    (entry,) = queues.take("q", 1, 100, now)
+    (entry,) = queues.dispatcher.take("q", 1, 100, now)
     assert isinstance(entry, MessageEntry)
     check(queues)
     return Receipt(entry.epoch, entry.attempt), entry.counted_attempts
@@ -36,65 +36,65 @@ def take(queues: PartitionQueues, now: int = 0) -> tuple[Receipt, int]:
 def test_receipt_of_released_delivery_is_not_reused() -> None:
     queues = make_queues()
     first, attempt = take(queues)
-    assert queues.release(1, first, 0) is Verdict.DONE
+    assert queues.leases.release(1, first, 0) is Verdict.DONE
     second, second_attempt = take(queues)
     assert (attempt, second_attempt) == (1, 1), "a released delivery is not an attempt"
     assert first < second
     # The first consumer's receipt is now stale for every operation, including a retried release.
-    assert queues.release(1, first, 0) is Verdict.OVERTAKEN
-    assert queues.nack(1, first, 0, 0) is Verdict.OVERTAKEN
-    assert queues.extend(1, first, 100, 0) is Verdict.OVERTAKEN
-    assert queues.settle_span(1, 1, str(first)) == [(1, 1, Verdict.OVERTAKEN)]
-    assert queues.settle_span(1, 1, str(second)) == [(1, 1, Verdict.DONE)]
+    assert queues.leases.release(1, first, 0) is Verdict.OVERTAKEN
+    assert queues.leases.nack(1, first, 0, 0) is Verdict.OVERTAKEN
+    assert queues.leases.extend(1, first, 100, 0) is Verdict.OVERTAKEN
+    assert queues.leases.settle_span(1, 1, str(first)) == [(1, 1, Verdict.OVERTAKEN)]
+    assert queues.leases.settle_span(1, 1, str(second)) == [(1, 1, Verdict.DONE)]
 
 
 def test_release_does_not_count_toward_max_deliveries() -> None:
     queues = make_queues()
     queues.configure("q", Settings(max_deliveries=2, dead_letter="d"), 0)
     for _ in range(5):
-        queues.release(1, take(queues)[0], 0)
-    queues.nack(1, None, 0, 0)
+        queues.leases.release(1, take(queues)[0], 0)
+    queues.leases.nack(1, None, 0, 0)
     assert take(queues)[1] == 1
-    queues.nack(1, None, 0, 0)
+    queues.leases.nack(1, None, 0, 0)
     assert take(queues)[1] == 2
     assert not queues.drain()[1]
-    queues.nack(1, None, 0, 0)
+    queues.leases.nack(1, None, 0, 0)
     assert len(queues.drain()[1]) == 1
 
 
 def test_successor_knows_released_deliveries() -> None:
     queues = make_queues()
-    queues.release(1, take(queues)[0], 0)
+    queues.leases.release(1, take(queues)[0], 0)
     receipt, _ = take(queues)
-    (lease,) = decode_leases(encode_leases(queues.delivered.values(), queues.in_flight))
+    (lease,) = decode_leases(encode_leases(queues.table.delivered.values(), queues.table.in_flight))
     successor = PartitionQueues(EPOCH + 1)
     successor.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
-    successor.restore_lease(lease, 0)
-    entry = successor.entries[1]
+    successor.leases.restore(lease, 0)
+    entry = successor.table.entries[1]
     assert (Receipt(entry.epoch, entry.attempt), entry.counted_attempts) == (receipt, 1)
     check(successor)
 
 
 def test_exhausted_attempts_are_shared_with_next_leader() -> None:
     queues = make_queues()
-    queues.exhaust(1, 5)
+    queues.leases.exhaust(1, 5)
     check(queues)
-    assert list(queues.delivered) == [1]
+    assert list(queues.table.delivered) == [1]
 
 
 def test_forged_receipt_is_rejected() -> None:
     for text in ("3.2", "3.99", "4.1", "9999999999999999.1", "3", "x", "", "3.1.1", "-3.1", "٣.1"):
         queues = make_queues()
         take(queues)
-        assert queues.settle_span(1, 1, text) == [(1, 1, Verdict.OVERTAKEN)], text
-        assert queues.nack(1, parse_receipt(text), 0, 0) is Verdict.OVERTAKEN, text
-        assert queues.extend(1, parse_receipt(text), 50, 0) is Verdict.OVERTAKEN, text
+        assert queues.leases.settle_span(1, 1, text) == [(1, 1, Verdict.OVERTAKEN)], text
+        assert queues.leases.nack(1, parse_receipt(text), 0, 0) is Verdict.OVERTAKEN, text
+        assert queues.leases.extend(1, parse_receipt(text), 50, 0) is Verdict.OVERTAKEN, text
 
 
 def test_previous_leaders_receipt_is_valid_without_its_lease() -> None:
     queues = make_queues()
-    assert queues.settle_span(1, 1, "2.7") == [(1, 1, Verdict.DONE)]
+    assert queues.leases.settle_span(1, 1, "2.7") == [(1, 1, Verdict.DONE)]
     queues = make_queues()
-    assert queues.settle_span(1, 1, "3.1") == [(1, 1, Verdict.OVERTAKEN)], (
+    assert queues.leases.settle_span(1, 1, "3.1") == [(1, 1, Verdict.OVERTAKEN)], (
         "the message was not delivered in this epoch"
     )

@@ -24,13 +24,13 @@ def build_queues(groups: str, epoch: int = 1) -> PartitionQueues:
 
 
 def take(queues: PartitionQueues, limit: int, now_ms: int = 0) -> list[int]:
-    leased = queues.take("q", limit, LEASE_MS, now_ms, whole_groups=True)
+    leased = queues.dispatcher.take("q", limit, LEASE_MS, now_ms, whole_groups=True)
     check(queues)
     return [entry.lsn for entry in flatten_entries(leased)]
 
 
 def ack(queues: PartitionQueues, lsn: int, now_ms: int = 0) -> None:
-    queues.settle(lsn, None)
+    queues.leases.settle(lsn, None)
     queues.remove_all([(lsn, lsn)], now_ms)
 
 
@@ -43,7 +43,7 @@ def test_one_group_is_exhausted_before_the_next() -> None:
 def test_group_stays_locked_until_every_message_is_settled() -> None:
     queues = build_queues("aaaa")
     assert take(queues, 3) == [1, 2, 3]
-    queues.nack(1, None, 0, 0)
+    queues.leases.nack(1, None, 0, 0)
     ack(queues, 3)
     assert take(queues, 3) == []
     ack(queues, 2)
@@ -53,7 +53,7 @@ def test_group_stays_locked_until_every_message_is_settled() -> None:
 def test_expired_messages_return_in_order() -> None:
     queues = build_queues("aaa")
     take(queues, 3)
-    queues.extend(2, None, 2 * LEASE_MS, 0)
+    queues.leases.extend(2, None, 2 * LEASE_MS, 0)
     queues.tick(LEASE_MS)
     assert take(queues, 3, LEASE_MS) == []
     queues.tick(2 * LEASE_MS)
@@ -63,10 +63,10 @@ def test_expired_messages_return_in_order() -> None:
 def test_next_leader_keeps_the_group_locked() -> None:
     queues = build_queues("aaa")
     take(queues, 2)
-    queues.nack(1, None, 0, 0)
+    queues.leases.nack(1, None, 0, 0)
     successor = build_queues("aaa", epoch=2)
-    for lease in decode_leases(encode_leases(queues.delivered.values(), ())):
-        successor.restore_lease(lease, 0)
+    for lease in decode_leases(encode_leases(queues.table.delivered.values(), ())):
+        successor.leases.restore(lease, 0)
     assert take(successor, 3) == []
     successor.tick(LEASE_MS)
     assert take(successor, 3, LEASE_MS) == [1, 2, 3]
@@ -78,21 +78,21 @@ def test_each_delivery_is_the_start_of_its_group(seed: int) -> None:
     queues = build_queues("a" * 12)
     for now_ms in range(0, 2000, 20):
         queues.tick(now_ms)
-        held = sorted(queues.entries)
+        held = sorted(queues.table.entries)
         if not held:
             break
         lsn = rng.choice(held[:4])
         match rng.choice(["take", "take", "nack", "settle", "commit", "reject"]):
             case "take":
-                was_leased = any(e.state is State.LEASED for e in queues.entries.values())
+                was_leased = any(e.state is State.LEASED for e in queues.table.entries.values())
                 lsns = take(queues, rng.randint(1, 4), now_ms)
                 assert lsns == ([] if was_leased else held[: len(lsns)])
             case "nack":
-                queues.nack(lsn, None, rng.choice((0, 50)), now_ms)
+                queues.leases.nack(lsn, None, rng.choice((0, 50)), now_ms)
             case "settle":
-                queues.settle(lsn, None)
+                queues.leases.settle(lsn, None)
             case "commit":
                 ack(queues, lsn, now_ms)
             case _:
-                queues.unsettle(lsn, now_ms)
+                queues.leases.unsettle(lsn, now_ms)
         check(queues)

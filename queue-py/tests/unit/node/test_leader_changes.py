@@ -227,7 +227,7 @@ async def test_slow_restore_does_not_replace_its_successor(
     async with asyncio.timeout(20):
         while PARTITION not in node.leaders:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
-    assert node.leaders[PARTITION].machine.queues.held == 2047
+    assert node.leaders[PARTITION].machine.queues.table.held == 2047
     # All messages are acked meanwhile. The first restore must not report them as damaged.
     acked = AppendRecord(PARTITION, SECOND_EPOCH, (Ack(1, ((EARLIER_EPOCH, 1, 2047),)),))
     node.store.forget(PARTITION, get_replicator(node).state(PARTITION).apply(acked))

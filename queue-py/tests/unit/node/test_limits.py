@@ -63,7 +63,7 @@ def test_large_consume_is_limited_by_response_size(on_disk: bool, run_length: in
         check(queues)
     delivered_lsns: list[int] = []
     response_count = 0
-    while leased := queues.take("q", 1000, 60_000, 0):
+    while leased := queues.dispatcher.take("q", 1000, 60_000, 0):
         response_count += 1
         assert size * len(leased_lsns(leased)) <= MAX_RESPONSE_BYTES + MEGABYTE
         delivered_lsns += leased_lsns(leased)
@@ -81,7 +81,7 @@ def test_oversized_message_is_delivered_alone() -> None:
         pack_lsn(3, 1), MessageMeta("q", 0, 0), [bytes(2 * MAX_RESPONSE_BYTES)] * 2, True, 0
     )
     for lsn in (pack_lsn(3, 1), pack_lsn(3, 2)):
-        assert leased_lsns(queues.take("q", 10, 60_000, 0)) == [lsn]
+        assert leased_lsns(queues.dispatcher.take("q", 10, 60_000, 0)) == [lsn]
 
 
 def test_queues_count_toward_memory_and_idle_ones_are_dropped() -> None:
@@ -91,14 +91,16 @@ def test_queues_count_toward_memory_and_idle_ones_are_dropped() -> None:
         queues.put_run(pack_lsn(3, n + 1), MessageMeta(f"q{n}", n, n), [b""], True, 0)
     allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert allocated / 2 < queues.memory_bytes < allocated * 2
+    assert allocated / 2 < queues.table.memory_bytes < allocated * 2
     for n in range(900, 3_000):
         lsn = pack_lsn(3, n + 1)
         queues.put_run(lsn, MessageMeta(f"q{n}", n, n), [b""], True, 0)
-        assert queues.settle(lsn, None) is Verdict.DONE
+        assert queues.leases.settle(lsn, None) is Verdict.DONE
         queues.remove_all([(lsn, lsn)], 0)
-    assert len(queues.queue_names()) <= MAX_IDLE_QUEUES
-    assert {f"q{n}" for n in range(900)} <= set(queues.queue_names()), "non-empty queues are kept"
+    assert len(queues.table.queue_names()) <= MAX_IDLE_QUEUES
+    assert {f"q{n}" for n in range(900)} <= set(queues.table.queue_names()), (
+        "non-empty queues are kept"
+    )
 
 
 def test_repeated_extends_do_not_leak_timers() -> None:
@@ -107,14 +109,14 @@ def test_repeated_extends_do_not_leak_timers() -> None:
         queues.put_run(
             pack_lsn(3, n), MessageMeta("q", 0, 0, expires_ms=99_999_999), [b""], True, 0
         )
-    leased = leased_lsns(queues.take("q", 3, 1_000, 0))
+    leased = leased_lsns(queues.dispatcher.take("q", 3, 1_000, 0))
     for now_ms in range(10_000):
-        assert queues.extend(leased[now_ms % 3], None, 30_000_000, now_ms) is Verdict.DONE
-    assert len(queues.timers.all()) < 2_000
+        assert queues.leases.extend(leased[now_ms % 3], None, 30_000_000, now_ms) is Verdict.DONE
+    assert len(queues.table.timers.all()) < 2_000
     check(queues)
     queues.tick(30_000_000 + 9_999)
     check(queues)
-    assert queues.counts("q").ready == 5, "the leases have expired"
+    assert queues.table.counts("q").ready == 5, "the leases have expired"
     queues.tick(99_999_999)
     # The second item of the result is the list of removals.
     assert len(queues.drain()[1]) == 5, "the messages have expired"
@@ -131,13 +133,13 @@ def test_blocked_group_does_not_leak_removed_messages() -> None:
     for n in range(3, 800):
         lsn = pack_lsn(3, n)
         queues.put_run(lsn, MessageMeta("q", 0, 0, group="g"), [b""], True, 0)
-        assert queues.settle(lsn, None) is Verdict.DONE
+        assert queues.leases.settle(lsn, None) is Verdict.DONE
         queues.remove_all([(lsn, lsn)], 0)
     check(queues)
-    assert len(queues.by_name["q"].groups["g"].behind) < 200
-    queues.settle(pack_lsn(3, 1), None)
+    assert len(queues.table.by_name["q"].groups["g"].behind) < 200
+    queues.leases.settle(pack_lsn(3, 1), None)
     queues.remove_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
-    assert leased_lsns(queues.take("q", 9, 1_000, 0)) == [survivor]
+    assert leased_lsns(queues.dispatcher.take("q", 9, 1_000, 0)) == [survivor]
 
 
 @pytest.mark.parametrize("headers", [None, bytes(1000)])

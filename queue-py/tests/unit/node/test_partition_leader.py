@@ -58,8 +58,8 @@ async def test_disk_only_messages_are_delivered_in_order_with_headers(
     (await node.lead("q")).machine.keep_bodies = node.memory.keep_bodies = False
     ids = await produce_numbered(node, "q", 700)
     queues = (await node.lead("q")).machine.queues
-    assert queues.length("q") == 700
-    assert queues.memory_bytes == QUEUE_BYTES
+    assert queues.table.length("q") == 700
+    assert queues.table.memory_bytes == QUEUE_BYTES
     node.memory.keep_bodies = True
     ids += await produce_numbered(node, "q", 300)
     for first in range(0, 1000, 90):
@@ -113,7 +113,7 @@ async def test_cancel_after_delivery_releases_message(
     timed_out = await perform(leader, Consume("q", 1, False, 1))
     assert timed_out is not None
     assert timed_out.status == 204
-    assert not leader.machine.queues.waiting()
+    assert not leader.machine.queues.dispatcher.waiting()
 
 
 async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> None:
@@ -125,7 +125,7 @@ async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> 
     assert msgspec.json.decode(response.body)["messages"] == 305
     assert queue_length(node, "q") == 0
     node.crash()
-    assert (await node.lead("q")).machine.queues.length("q") == 0
+    assert (await node.lead("q")).machine.queues.table.length("q") == 0
     assert node.store.stats()["stored_records"] == 0
 
 
@@ -225,7 +225,7 @@ async def test_interrupted_dead_letter_move_resumes_without_duplicates(
     await stored.wait()
     # The next owner resumes the move without waiting for another failed delivery.
     leader = await node.lead("s")
-    await until(lambda: leader.machine.queues.length("s") == 0)
+    await until(lambda: leader.machine.queues.table.length("s") == 0)
     dead_letters = await consume(node, "s.dead", 1000)
     assert [message["body"] for message in dead_letters] == list(range(40))
 
@@ -280,7 +280,7 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
     await until(lambda: not leader.mover.redriving)
     await node.lead("s")
     assert sorted(message["body"] for message in await consume(node, "s", 1000)) == list(range(350))
-    assert leader.machine.queues.length("s.dead") == 0
+    assert leader.machine.queues.table.length("s.dead") == 0
 
 
 async def test_dead_letter_move_retries_failed_progress_write(

@@ -30,11 +30,11 @@ async def test_bodies_are_read_ahead_when_memory_is_available(
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await produce_numbered(node, "q", 900)
     messages = await consume(node, "q", 50)
-    assert leader.machine.queues.waiting_batches.bytes == 0, "memory is full"
+    assert leader.machine.queues.table.waiting_batches.bytes == 0, "memory is full"
     node.memory.keep_bodies = True
     messages += await consume(node, "q", 50)
     while len(messages) < 900:
-        await until(lambda: leader.machine.queues.is_next_body_cached("q"))
+        await until(lambda: leader.machine.queues.table.is_next_body_cached("q"))
         delivered = leader.consume_now(Consume("q", 50, True))
         assert delivered is not None
         messages += msgspec.json.decode(delivered.response.body)["messages"]
@@ -43,7 +43,7 @@ async def test_bodies_are_read_ahead_when_memory_is_available(
         message["headers"] == {"n": message["body"]} and message["attempt"] == 1
         for message in messages
     )
-    assert leader.machine.queues.waiting_batches.bytes == 0
+    assert leader.machine.queues.table.waiting_batches.bytes == 0
 
 
 async def test_consume_now_leases_nothing_if_some_bodies_are_on_disk(
@@ -73,7 +73,7 @@ async def test_read_ahead_respects_byte_limit_with_skewed_sizes(
     await leader._read_ahead.wait("q")
     assert (
         READ_AHEAD_BYTES
-        <= leader.machine.queues.waiting_batches.bytes
+        <= leader.machine.queues.table.waiting_batches.bytes
         < READ_AHEAD_BYTES + 1_000_000
     )
     messages = await consume(node, "q", 50)
