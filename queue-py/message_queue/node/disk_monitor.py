@@ -95,6 +95,11 @@ class DiskMonitor:
                 storable.append(message)
         return storable
 
+    def on_damaged_segment(self, segment: int) -> None:
+        """Count and publish a segment that is missing or has damaged records."""
+        self._metrics.damaged_segments += 1
+        self._events.publish("storage_damaged", segment=segment)
+
     def warnings(self) -> list[str]:
         """Return the warnings for `/readyz` and the dashboard."""
         warnings = [self._describe_problem()] if self.problem is not None else []

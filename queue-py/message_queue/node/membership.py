@@ -43,6 +43,7 @@ from message_queue.node.bootstrap import (
     save_ring,
     send_join_request,
 )
+from message_queue.node.peer_table import PeerTable
 from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.events import EventHub
@@ -67,8 +68,7 @@ class MemberNode(Protocol):
     events: EventHub
     replicator: Replicator
     links: PeerTransport[Any]
-    ids: dict[int, str]
-    addresses: dict[int, str]
+    peers: PeerTable
 
     def apply(self, effects: Effects) -> None:
         """Carry out the effects of a core step."""
@@ -165,7 +165,7 @@ class ClusterMembership:
                     continue
                 known_addresses = {str(addr) for addr in (*config.peers, *config.join)}
                 known_addresses |= {
-                    node.addresses[position] for position in connected & members.keys()
+                    node.peers.addresses[position] for position in connected & members.keys()
                 }
                 for addr in sorted(known_addresses - {str(config.public_addr), str(config.addr)}):
                     result = await send_join_request(session, config, addr, request)
@@ -192,7 +192,9 @@ class ClusterMembership:
     def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Response:
         """Record a member's new address, and return the ring with the addresses of the others."""
         member = nodes(self.ring).get(request.position)
-        known_id = self._node.ids.get(request.position) or (member.id if member is not None else "")
+        known_id = self._node.peers.ids.get(request.position) or (
+            member.id if member is not None else ""
+        )
         if member is None or known_id not in ("", request.id):
             return error_response(409, "That position belongs to another node")
         self._try_address(request.position, request.addr)
@@ -207,13 +209,13 @@ class ClusterMembership:
         node.spawn(self._save_ring())
         members = nodes(ring)
         loop = asyncio.get_running_loop()
-        for position in [p for p in node.addresses if p not in members]:
-            del node.addresses[position]
+        for position in [p for p in node.peers.addresses if p not in members]:
+            del node.peers.addresses[position]
             loop.call_later(DISCONNECT_DELAY_S, self._disconnect_if_departed, position)
         for position, member in members.items():
-            if position not in node.addresses:
-                node.addresses[position] = member.addr
-                node.ids.setdefault(position, member.id)
+            if position not in node.peers.addresses:
+                node.peers.addresses[position] = member.addr
+                node.peers.ids.setdefault(position, member.id)
                 url = f"{node.config.scheme}://{member.addr}"
                 node.links.add(position, self._preferred_url(position, url))
         if has_departed(ring, node.config.position):
@@ -328,8 +330,8 @@ class ClusterMembership:
             descriptions.append(
                 {
                     "position": position,
-                    "id": node.ids.get(position) or member.id or None,
-                    "addr": node.addresses.get(position, member.addr),
+                    "id": node.peers.ids.get(position) or member.id or None,
+                    "addr": node.peers.addresses.get(position, member.addr),
                     "state": state,
                     "owned": owned.get(position, 0),
                 }

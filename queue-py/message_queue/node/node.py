@@ -21,15 +21,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
-from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.ids import TAG_BITS, unpack_lsn
 from message_queue.core.messages import RING_PARTITION, DiskState, PeerMessage
 from message_queue.core.operations import (
     Cancel,
@@ -45,10 +43,8 @@ from message_queue.core.operations import (
     Response,
     ResponseCallback,
 )
-from message_queue.core.placement.membership import nodes
-from message_queue.core.placement.ring import PARTITIONS, stable_hash
+from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import (
-    NEVER_MS,
     Committed,
     CoreEvent,
     Draft,
@@ -56,11 +52,9 @@ from message_queue.core.replication import (
     LeadershipAcquired,
     LeadershipLost,
     ReadRequest,
-    ReplicationConfig,
     Replicator,
-    estimate_downtime_ms,
 )
-from message_queue.core.sequence_sets import Spans, join_spans, runs_in
+from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.metrics import Metrics
 from message_queue.node.batching import Proposer
 from message_queue.node.body_reader import read_page
@@ -68,23 +62,28 @@ from message_queue.node.bootstrap import RingAssignment
 from message_queue.node.deferred_matching import MatchScheduler
 from message_queue.node.disk_monitor import DiskMonitor
 from message_queue.node.events import EventReporter
-from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
+from message_queue.node.explain import ReplicationExplainer
 from message_queue.node.forwarding import ForwardHandler
 from message_queue.node.halting import HaltingReplicator
+from message_queue.node.lease_sharing import LeaseSharing
 from message_queue.node.listing import list_share
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
+from message_queue.node.peer_table import PeerTable
+from message_queue.node.recovery import build_replication_config, report_recovery, withdraw_copy
 from message_queue.node.routing import Router
 from message_queue.node.spare_buffer import SpareBuffer
 from message_queue.node.sync_gathering import SyncGatherer
+from message_queue.node.takeover import Takeover, choose_tag
+from message_queue.node.tasks import BackgroundTasks
+from message_queue.node.tick_schedule import IDLE_TICK_MS, TickSchedule
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage import anchors
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import RecoveryResult
-from message_queue.storage.segments import segment_path
 from message_queue.storage.store import Store
 from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.http.events import EventHub
@@ -99,29 +98,6 @@ MAX_QUEUED_BYTES = 64 << 20
 """New messages are rejected with 429 while more than this many bytes are waiting to be written."""
 AMPLE_SPACE_BYTES = 4 * MAX_QUEUED_BYTES
 """Below this much free space, each produce and each peer message is checked against it."""
-MIN_TICK_INTERVAL_S = 0.01
-CORE_TICK_MS = 50
-"""Core tick interval while the cluster is not stable (see `BUSY_TICK_MS`)."""
-BUSY_TICK_MS = 100
-"""Core tick interval while timers are pending and the cluster is stable.
-
-Stable means that every partition has a leader, and no connection or leader has changed for
-`SETTLING_PERIOD_MS`.
-"""
-IDLE_TICK_MS = 200
-"""Core tick interval while the cluster is stable and no timers are pending.
-
-It equals the heartbeat interval. Detection of a hung peer is delayed by up to this long.
-"""
-REPEAT_LEASES_MS = 5_000
-"""How long unchanged consumer leases are sent again after a peer has connected.
-
-The peer may have restarted and lost them, and it accepts them only once it knows the leader.
-"""
-SETTLING_PERIOD_MS = 2_000
-LEADER_CHECK_MS = 200
-STABLE_LEADER_CHECK_MS = 1_000
-MAJORITY_BOOTSTRAP_DELAY_MS = 3_000
 
 
 class QueueNode:
@@ -147,23 +123,16 @@ class QueueNode:
         self.events = events
         self.incarnation = data_dir.next_incarnation(wall_ms())
         self.leaders: dict[int, PartitionLeader] = {}
-        self.silent_peers: frozenset[int] = frozenset()
+        self.peers = PeerTable.from_assignment(assignment, config)
+        self.tasks = BackgroundTasks()
+        self.spawn = self.tasks.spawn
         self.scheduler = StepScheduler()
         self.router = Router(self, slow_motion=config.classroom)
-        self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.stopping = False
         self.is_suspended = False
         """Whether the data directory keeps the node from serving and replicating (see `repair`)."""
         self.on_core_event: Callable[[CoreEvent], None] = lambda _: None
         self.membership = ClusterMembership(self, assignment, data_dir.path)
-        members = nodes(assignment.ring)
-        self.ids = {position: member.id for position, member in members.items()} | {
-            config.position: config.node_id
-        }
-        self.addresses = {position: member.addr for position, member in members.items()} | {
-            config.position: str(config.public_addr)
-        }
-        """The address that each node announces, which differs from `--peers` behind a proxy."""
         self.changed = asyncio.Event()
         """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
         self.store: Store
@@ -179,14 +148,13 @@ class QueueNode:
 
         The value is minus infinity for a partition that has had no leader since this node started.
         """
-        self._timer_added = asyncio.Event()
-        self._leaders_with_timers: set[PartitionLeader] = set()
-        """Only these leaders are ticked, so an idle node does no work per partition."""
+        self._ticks = TickSchedule()
+        self.schedule_ticks = self._ticks.add_leader
         self._reporter = EventReporter(metrics, events)
         self.explainer = ReplicationExplainer(
             Explainer(log, events.publish),
             config.position,
-            lambda position: self.ids.get(position, f"node {position}"),
+            lambda position: self.peers.ids.get(position, f"node {position}"),
             lambda: self.links.connected,
             lambda partition: (
                 self.leaders[partition].queue_names()
@@ -194,16 +162,12 @@ class QueueNode:
                 else self.router.recent_queues(partition)
             ),
         )
-        self._tasks: set[asyncio.Task[None]] = set()
         self._forward_handler = ForwardHandler(self.send, self.begin, self.router.relay)
         self.match_scheduler = MatchScheduler()
         self.memory = MemoryBudget(config.memory_bytes)
         self._memory_usage_stale = True
         """Whether records were stored since the memory usage was last measured."""
-        self._core_due_ms = self._settling_until_ms = 0
-        self._repeat_leases_until_ms = 0
-        self._leases_due: dict[int, int] = {}
-        """The earliest time at which each partition's consumer leases are shared again."""
+        self._lease_sharing = LeaseSharing()
 
     @classmethod
     async def open(
@@ -230,71 +194,37 @@ class QueueNode:
             segment_bytes=config.segment_bytes,
             fsync=Fsync(config.fsync),
             on_durable=node._on_durable,
-            on_halt=node._halt,
+            on_halt=node.tasks.halt,
             on_blocked=node._on_space_changed,
             recovered=recovered,
         )
         recovered, log_end = node.store.recovered, node.store.log_end
         if is_copy:
-            log.warning(
-                "%s is a copy or has lost a file, and may be outdated: this node does not vote "
-                "until the other replicas have confirmed its data",
-                data_dir.path,
-            )
-            events.publish("rolled_back", detail="the data directory is a copy")
-            await node.store.withdraw_all()
-            await node.store.log.force_sync()
+            await withdraw_copy(node.store, data_dir.path, events)
         anchors.mark_original(data_dir.path)
         now_ms = monotonic_ms()
-        replication = ReplicationConfig(
-            node=config.position,
-            nodes=len(assignment.ring.members),
+        replication = build_replication_config(
+            config,
+            assignment,
+            node.store,
             incarnation=node.incarnation,
-            membership=assignment.ring,
-            confirms_pause=True,
-            majority_bootstrap_ms=MAJORITY_BOOTSTRAP_DELAY_MS
-            if config.found_with_majority
-            else NEVER_MS,
-            fresh=not node.store.states,
-            seed=node.incarnation,
             # Peers of release 0.4.0 report a rollback only in their heartbeats.
             log_end=0 if lifecycle.record.cluster_id else log_end,
+            now_ms=now_ms,
             wall_ms=wall_ms(),
-            downtime_ms=estimate_downtime_ms(
-                recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
-            ),
         )
         node.replicator = HaltingReplicator(
-            with_classroom_timings(replication) if config.classroom else replication,
+            replication,
             node.store.states,
             recovered.clock.cluster_ms,
             now_ms,
             node.store.log.halt,
         )
         node.store.on_damage = node.report_damage
-        node.store.compactor.on_damaged_segment = node._on_damaged_segment
         node.disk = DiskMonitor(node.store, metrics, events)
+        node.store.compactor.on_damaged_segment = node.disk.on_damaged_segment
         node.store.position = config.position
-        for warning in recovered.warnings:
-            log.warning("%s", warning)
-            events.publish("storage_warning", detail=warning)
-        for segment, spans in recovered.damaged.items():
-            path = segment_path(node.store.directory, segment)
-            if segment in recovered.missing:
-                log.error("%s is missing", path)
-            else:
-                log.error("%s has damaged records at bytes %s", path, spans)
-            node._on_damaged_segment(segment)
-        if recovered.cut_bytes:
-            log.warning(
-                "truncated a torn write of %d bytes at the end of the log", recovered.cut_bytes
-            )
-        log.info(
-            "recovered %d puts from the snapshot and %d later records, incarnation %d",
-            recovered.from_snapshot,
-            recovered.frames,
-            node.incarnation,
-        )
+        report_recovery(node.store, node.incarnation, node.disk, events)
         return node
 
     def attach(self, links: PeerTransport[AnyMessage]) -> None:
@@ -314,7 +244,7 @@ class QueueNode:
         self.router.reject_waiting()
         self.notify_change()
         if not self.is_suspended:
-            self._leases_due.clear()
+            self._lease_sharing.make_all_due()
             self._share_leases(monotonic_ms())
             self.apply(self.replicator.transfer_all(monotonic_ms()))
         deadline_s = asyncio.get_running_loop().time() + 2
@@ -322,8 +252,7 @@ class QueueNode:
             async with asyncio.timeout_at(deadline_s):
                 while self.replicator.leading() and not self.is_suspended:
                     await self.changed.wait()
-        for task in self._tasks:
-            task.cancel()
+        self.tasks.cancel_all()
         for leader in list(self.leaders.values()):
             leader.end(clean=False)
         await self.store.close()
@@ -331,11 +260,22 @@ class QueueNode:
     def set_suspended(self, is_suspended: bool) -> None:
         """Stop or resume all steps of the core, which tolerates that like a paused process."""
         self.is_suspended = is_suspended
-        self._speed_up_ticks()
+        self._ticks.speed_up(monotonic_ms())
         self.notify_change()
         if is_suspended:
             for leader in list(self.leaders.values()):
                 leader.end_polls()
+
+    async def wait_for_change(self, timeout_s: float) -> None:
+        """Wait until a leader or the ring changes, or until the timeout expires."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.changed.wait()
+
+    def notify_change(self) -> None:
+        """Wake the tasks that are waiting in `wait_for_change`."""
+        self.changed.set()
+        self.changed = asyncio.Event()
 
     # --- Operations from local clients and from peers ---------------------------------------------
 
@@ -393,10 +333,7 @@ class QueueNode:
 
     def unreachable_members(self) -> list[str]:
         """Return the addresses of the members that are disconnected or silent."""
-        absent = (
-            self.addresses.keys() - (self.links.connected - self.silent_peers) - {self.position}
-        )
-        return [self.addresses[position] for position in sorted(absent)]
+        return self.peers.unreachable(self.position, self.links.connected)
 
     # --- Effects of the core ----------------------------------------------------------------------
 
@@ -413,7 +350,7 @@ class QueueNode:
         for read in effects.reads:
             self.spawn(self._read_for_peer(read))
         if effects.lost or effects.acquired or effects.ring is not None:
-            self._speed_up_ticks()
+            self._ticks.speed_up(monotonic_ms())
             for lost in effects.lost:
                 self._on_leadership_lost(lost)
             for acquired in effects.acquired:
@@ -459,68 +396,34 @@ class QueueNode:
         self.notify_change()
 
     async def _on_leadership_acquired(self, acquired: LeadershipAcquired) -> None:
-        """Rebuild the delivery state of a partition that this node now leads, and start serving.
-
-        If committed records are still queued for the local disk, wait until they have been written.
-        """
+        """Rebuild the delivery state of a partition that this node now leads, and serve it."""
         partition, epoch = acquired.partition, acquired.epoch
         state = self.replicator.state(partition)
-        context = state.records.context
-        index_view = self.store.index_view(partition)
-        machine = PartitionMachine(
-            partition,
-            epoch,
-            lambda lsn: context.has(*unpack_lsn(lsn)),
-            index_view,
-            tag=self._choose_tag(partition, epoch),
-            lineage=state.lineage,
-        )
-        settings = {
-            key: setting.value for key, setting in state.records.settings.items() if setting.value
-        }
-        unreadable = machine.restore_settings(settings, self.cluster_ms())
+        tag = choose_tag(self.incarnation, partition, epoch, self.links.oldest_version)
+        takeover = Takeover(acquired, state, self.store, tag, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
-        missing_spans: list[tuple[int, int, int]] = []
-        flushed = False
         for chunk in list(state.held.iter_chunks()):
             await asyncio.sleep(0)
-            chunk_description = index_view.describe_chunk(*chunk)
-            if chunk_description.missing and not flushed:
-                await self.store.flush()
-                flushed = True
-                chunk_description = index_view.describe_chunk(*chunk)
+            description = await takeover.describe_chunk(chunk)
             if state.sealed != epoch or not self.leads(partition):
                 return
-            missing_spans += runs_in(*unpack_lsn(chunk_description.base), chunk_description.missing)
-            unreadable += machine.restore_chunk(chunk_description, self.cluster_ms())
-        if missing_spans:
+            takeover.restore_chunk(description, self.cluster_ms())
+        if takeover.missing_spans:
             log.error(
                 "partition %d: message bodies are missing from the local disk: %s",
                 partition,
-                missing_spans[:9],
+                takeover.missing_spans[:9],
             )
-            self.report_damage(partition, join_spans(missing_spans))
+            self.report_damage(partition, join_spans(takeover.missing_spans))
             return
         if state.sealed != epoch or not self.leads(partition):
             return  # Leadership was lost. The check above does not run for an empty partition.
-        machine.restore_leases(acquired.leases, self.cluster_ms())
-        for description in unreadable:
-            log.error("partition %d: cannot decode %s", partition, description)
+        machine = takeover.finish(self.cluster_ms())
         leader = PartitionLeader(machine, self.store, self, self.metrics)
         self.leaders[partition] = leader
         self.schedule_ticks(leader)
-        leader.resume(settings)
+        leader.resume(takeover.settings)
         self.notify_change()
-
-    def _choose_tag(self, partition: int, epoch: int) -> int:
-        """Choose the tag for the message IDs of an epoch (see `core.ids`).
-
-        The incarnation derives from the wall clock, so it differs in every history. During a
-        rolling upgrade the tag is 0, because an older successor would deliver under other IDs.
-        """
-        if self.links.oldest_version < 2:
-            return 0
-        return stable_hash(f"{self.incarnation}/{partition}/{epoch}") % ((1 << TAG_BITS) - 1) + 1
 
     def leads(self, partition: int) -> bool:
         """Return whether this node believes that it leads the partition."""
@@ -567,12 +470,6 @@ class QueueNode:
         if effects.batch:
             self._sync_gatherer.on_records(self.position, len(effects.persist))
         return firsts, effects
-
-    def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
-        """Tick `leader` regularly. Only an urgent timer may be due before the next regular tick."""
-        self._leaders_with_timers.add(leader)
-        if is_urgent:
-            self._timer_added.set()
 
     def report_damage(self, partition: int, lost: Spans) -> None:
         """Report unreadable records to the core, which fetches them again from other replicas."""
@@ -628,17 +525,16 @@ class QueueNode:
 
     def on_up(self, hello: Hello) -> None:
         """Handle an established connection to a peer."""
-        self._speed_up_ticks()
-        self._repeat_leases_until_ms = monotonic_ms() + REPEAT_LEASES_MS
+        self._ticks.speed_up(monotonic_ms())
+        self._lease_sharing.on_peer_connected(monotonic_ms())
         self.metrics.peers_connected += 1
-        self.ids[hello.position] = hello.node_id
-        self.addresses[hello.position] = hello.addr
+        self.peers.record(hello.position, hello.node_id, hello.addr)
         self.membership.record_announcement(hello.position, hello.addr, hello.node_id)
         self.events.publish("peer_up", position=hello.position, id=hello.node_id)
         log.info("link to %s is up", hello.node_id)
         if not self.is_suspended:
             self.apply(self.replicator.on_peer_connected(hello.position, monotonic_ms()))
-        self.silent_peers -= {hello.position}
+        self.peers.silent -= {hello.position}
 
     def on_down(self, position: int) -> None:
         """Handle a lost connection to a peer.
@@ -646,10 +542,10 @@ class QueueNode:
         Operations forwarded to the peer now have an unknown outcome. Long polls forwarded by the
         peer are canceled.
         """
-        self._speed_up_ticks()
+        self._ticks.speed_up(monotonic_ms())
         self.metrics.peers_connected -= 1
         self.events.publish("peer_down", position=position)
-        log.info("link to %s is down", self.ids.get(position, position))
+        log.info("link to %s is down", self.peers.ids.get(position, position))
         self.router.forwards.peer_lost(position)
         self._forward_handler.peer_lost(position)
         # In classroom mode, only a timeout reveals that a leader has failed.
@@ -664,14 +560,8 @@ class QueueNode:
     def _handle_silence(self) -> None:
         """Release the requests that depend on a silent peer or on a lost leader lease."""
         silent_peers = self.replicator.reachability.silent
-        for position in sorted(silent_peers - self.silent_peers):
-            log.warning(
-                "%s has stopped responding",
-                self.ids.get(position, position),
-                extra={"event": "peer_unreachable", "peer": self.ids.get(position)},
-            )
-            self._speed_up_ticks()
-        self.silent_peers = silent_peers
+        if self.peers.update_silent(silent_peers):
+            self._ticks.speed_up(monotonic_ms())
         if silent_peers:
             self.router.abandon_silent_peers()
             for position in sorted(silent_peers):
@@ -685,63 +575,37 @@ class QueueNode:
     async def _tick_loop(self) -> None:
         """Tick the core and the partition leaders whenever one of their timers is due."""
         loop = asyncio.get_running_loop()
-        leader_check_due_ms = 0
         while True:
             if self.is_suspended:
                 self._check_leaders(loop.time())
-                for leader in list(self._leaders_with_timers):
+                for leader in list(self._ticks.leaders):
                     if not leader.ended:
                         leader.tick(loop.time(), self.cluster_ms())  # Requests must time out.
                 await self.wait_for_change(IDLE_TICK_MS / 1000)
                 continue
             now_ms = monotonic_ms()
-            if self._leaders_with_timers:
-                self._core_due_ms = min(self._core_due_ms, now_ms + BUSY_TICK_MS)
-            if now_ms >= self._core_due_ms:
-                stable = not self.leaderless_since and now_ms > self._settling_until_ms
-                interval_ms = BUSY_TICK_MS if self._leaders_with_timers else IDLE_TICK_MS
-                self._core_due_ms = now_ms + (interval_ms if stable else CORE_TICK_MS)
-                # Share consumer leases first. The tick may hand a partition over, and the successor
-                # then receives the most recently shared leases.
-                self._share_leases(now_ms)
-                if self._memory_usage_stale:
-                    self._memory_usage_stale = False
-                    message_bytes = sum(
-                        leader.machine.memory_bytes for leader in self.leaders.values()
-                    )
-                    self.memory.update(message_bytes, self.store.index_bytes)
-                self.disk.tick(now_ms)
-                self._update_disk_state()
-                purging = [
-                    leader.partition
-                    for leader in self._leaders_with_timers
-                    if leader.machine.is_purging
-                ]
-                self.apply(self.replicator.tick(now_ms, self.store.log_end, purging))
-                self._handle_silence()
+            if self._ticks.take_core_tick(now_ms, has_leaderless=bool(self.leaderless_since)):
+                self._tick_core(now_ms)
             loop_s = loop.time()
-            if now_ms >= leader_check_due_ms:
-                stable = not self.leaderless_since
-                leader_check_due_ms = now_ms + (
-                    STABLE_LEADER_CHECK_MS if stable else LEADER_CHECK_MS
-                )
+            if self._ticks.take_leader_check(now_ms, has_leaderless=bool(self.leaderless_since)):
                 self._check_leaders(loop_s)
-            cluster_ms = self.cluster_ms()
-            pause_s = (self._core_due_ms - now_ms) / 1000
-            for leader in list(self._leaders_with_timers):
-                due_s = None if leader.ended else leader.tick(loop_s, cluster_ms)
-                if due_s is None:
-                    self._leaders_with_timers.discard(leader)
-                else:
-                    pause_s = min(pause_s, due_s)
+            pause_s = self._ticks.tick_leaders(now_ms, loop_s, self.cluster_ms())
             self._forward_handler.tick(loop_s)
-            # Sleep until the next deadline or until a leader adds a timer. The second sleep limits
-            # the loop to 100 iterations per second, however many timers are added.
-            self._timer_added.clear()
-            if pause_s > MIN_TICK_INTERVAL_S:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._timer_added.wait(), pause_s)
-            await asyncio.sleep(max(0.0, loop_s + MIN_TICK_INTERVAL_S - loop.time()))
+            await self._ticks.sleep(loop_s, pause_s)
+
+    def _tick_core(self, now_ms: int) -> None:
+        # Share consumer leases first. The tick may hand a partition over, and the successor
+        # then receives the most recently shared leases.
+        self._share_leases(now_ms)
+        if self._memory_usage_stale:
+            self._memory_usage_stale = False
+            message_bytes = sum(leader.machine.memory_bytes for leader in self.leaders.values())
+            self.memory.update(message_bytes, self.store.index_bytes)
+        self.disk.tick(now_ms)
+        self._update_disk_state()
+        purging = [leader.partition for leader in self._ticks.leaders if leader.machine.is_purging]
+        self.apply(self.replicator.tick(now_ms, self.store.log_end, purging))
+        self._handle_silence()
 
     def _check_leaders(self, now_s: float) -> None:
         """Record which partitions have no leader that can serve, and explain leader changes."""
@@ -759,14 +623,6 @@ class QueueNode:
         if self.config.classroom:
             self.explainer.report_silent_leaders(now_s)
 
-    def _speed_up_ticks(self) -> None:
-        """Tick the core more often for a while, because an election or a handover may follow."""
-        now_ms = monotonic_ms()
-        self._settling_until_ms = now_ms + SETTLING_PERIOD_MS
-        if self._core_due_ms > now_ms + CORE_TICK_MS:
-            self._core_due_ms = now_ms + CORE_TICK_MS
-            self._timer_added.set()
-
     def _pause_for_handover(self, partition: int) -> None:
         """Pass the current consumer leases of a paused partition to the core.
 
@@ -782,62 +638,18 @@ class QueueNode:
     def _share_leases(self, now_ms: int) -> None:
         """Send the consumer leases to the other replicas, so that a successor can honor them."""
         effects = Effects()  # One frame for each peer covers all partitions.
-        for partition, leader in self.leaders.items():
-            if self._leases_due.get(partition, 0) > now_ms:
-                continue
-            leases = leader.machine.leases(repeat=now_ms < self._repeat_leases_until_ms)
-            if leases is not None:
-                # Share large lease tables less often, to stay below about 1 MB/s per partition.
-                self._leases_due[partition] = now_ms + len(leases) // 1000
-                effects.send += self.replicator.share_leases(partition, leases).send
+        for partition, leases in self._lease_sharing.take_due(self.leaders, now_ms):
+            effects.send += self.replicator.share_leases(partition, leases).send
         self.apply(effects)
 
-    # --- Background tasks and failures ------------------------------------------------------------
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background. If it raises an exception, the node halts."""
-        try:
-            task = asyncio.create_task(coroutine)
-        except RuntimeError:
-            # The garbage collector runs the `finally` blocks of an abandoned event loop's tasks.
-            coroutine.close()
-            raise
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (failure := task.exception()) is not None:
-            if not isinstance(failure, OSError):  # A traceback indicates a bug.
-                log.error("a background task failed", exc_info=failure)
-            self._halt(f"a background task failed: {failure}")
-
-    async def wait_for_change(self, timeout_s: float) -> None:
-        """Wait until a leader or the ring changes, or until the timeout expires."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self.changed.wait()
-
-    def notify_change(self) -> None:
-        """Wake the tasks that are waiting in `wait_for_change`."""
-        self.changed.set()
-        self.changed = asyncio.Event()
-
-    def _halt(self, reason: str) -> None:
-        if not self.halted.done():
-            log.critical("halting: %s", reason, extra={"event": "halted"})
-            self.halted.set_result(reason)
+    # --- The local disk ---------------------------------------------------------------------------
 
     def _on_space_changed(self, _: WriteBlockReason | None) -> None:
         # The log calls this in the middle of a step. Before `start`, the first tick does the same.
-        if self._tasks:
+        if self.tasks.running:
             asyncio.get_running_loop().call_soon(self.scheduler.step, self._update_disk_state)
 
     def _update_disk_state(self) -> None:
         if not self.is_suspended and self.disk.update_state():
-            self._speed_up_ticks()
+            self._ticks.speed_up(monotonic_ms())
             self.apply(self.replicator.on_disk_changed(self.disk.state, monotonic_ms()))
-
-    def _on_damaged_segment(self, segment: int) -> None:
-        self.metrics.damaged_segments += 1
-        self.events.publish("storage_damaged", segment=segment)

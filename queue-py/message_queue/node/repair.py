@@ -84,7 +84,9 @@ class RepairSupervisor:
         return [f"Messages may have been lost: {self._loss}. {remedy}."] if self._loss else []
 
     def _list_members(self) -> list[str]:
-        names = {self._node.ids.get(position, "") for position in nodes(self._node.replicator.ring)}
+        names = {
+            self._node.peers.ids.get(position, "") for position in nodes(self._node.replicator.ring)
+        }
         if "" in names:  # The initial ring has no names, so a restart forgets them.
             names.update(self._lifecycle.record.sightings)
         return sorted(names)

@@ -59,6 +59,7 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.forwarding import NO_RESPONSE, ForwardSender
+from message_queue.node.peer_table import PeerTable
 
 log = logging.getLogger(__name__)
 
@@ -93,9 +94,7 @@ class RoutingNode(Protocol):
 
     position: int
     incarnation: int
-    silent_peers: frozenset[int]
-    """The peers that have stopped responding, although their connections may be open."""
-    addresses: dict[int, str]
+    peers: PeerTable
     metrics: Metrics
 
     def leader(self, partition: int) -> int | None:
@@ -256,7 +255,7 @@ class Router:
         """Make one attempt at the currently known leader."""
         node, op, partition = self._node, pending.op, pending.partition
         position = pending.leader = node.leader(partition)
-        relay = pending.forward and (position is None or position in node.silent_peers)
+        relay = pending.forward and (position is None or position in node.peers.silent)
         if relay:
             position = node.find_relay(partition)
         in_flight = self._ordered_in_flight.get(partition) if pending.ordered else None
@@ -271,8 +270,8 @@ class Router:
             pending.undo = node.begin(partition, op, pending.reply)
         elif pending.forward:
             self._forward(pending, position, relay)
-        elif position in node.addresses:
-            pending.reply(error_response(421, "Wrong node", owner=node.addresses[position]))
+        elif position in node.peers.addresses:
+            pending.reply(error_response(421, "Wrong node", owner=node.peers.addresses[position]))
         else:
             self.retry(pending)
 
@@ -298,7 +297,7 @@ class Router:
         if (
             position is None
             or position == sender
-            or position in node.silent_peers
+            or position in node.peers.silent
             or (order and previous_position != position)  # It could overtake those in flight.
         ):
             done(None)
@@ -339,10 +338,10 @@ class Router:
                 return True
             partition = target_partition(op)
             leader = node.leader(partition)
-            has_new_leader = leader is not None and leader not in node.silent_peers
+            has_new_leader = leader is not None and leader not in node.peers.silent
             return has_new_leader or node.find_relay(partition) is not None
 
-        for position in sorted(node.silent_peers):
+        for position in sorted(node.peers.silent):
             self.forwards.abandon(position, is_hopeless)
 
     def _revoke_soon(self, revoke: Revoke) -> None:
@@ -477,7 +476,7 @@ class Router:
         if len(self._logged_leaders) >= MAX_LOGGED_QUEUES:
             self._logged_leaders.clear()
         self._logged_leaders[queue] = position
-        address = self._node.addresses.get(position)
+        address = self._node.peers.addresses.get(position)
         route = "this node" if position == self._node.position else "forwarding"
         log.info("queue %s: partition %d, owner %s (%s)", queue, partition, address, route)
 

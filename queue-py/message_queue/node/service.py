@@ -191,16 +191,16 @@ class NodeService:
 
     def _owner_of(self, partition: int) -> str | None:
         position = self._owner_position(partition)
-        return self._node.addresses.get(position) if position is not None else None
+        return self._node.peers.addresses.get(position) if position is not None else None
 
     def _describe_placement(self, partition: int) -> dict[str, object]:
         node = self._node
         return {
             "owner": self._owner_of(partition),
             "replicas": [
-                node.addresses[replica]
+                node.peers.addresses[replica]
                 for replica in node.replicator.nodes(partition)
-                if replica in node.addresses
+                if replica in node.peers.addresses
             ],
             "epoch": node.replicator.epoch(partition),
         }

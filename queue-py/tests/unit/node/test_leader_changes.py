@@ -124,7 +124,7 @@ async def node(tmp_path: Path) -> AsyncIterator[QueueNode]:
         yield node
         for leader in node.leaders.values():
             leader.end(clean=False)
-    assert not node.halted.done()
+    assert not node.tasks.halted.done()
 
 
 @pytest.fixture
@@ -149,8 +149,8 @@ def get_replicator(node: QueueNode) -> FakeReplicator:
 async def wait_for_tasks(node: QueueNode) -> None:
     """Wait until all background tasks of the node have finished."""
     async with asyncio.timeout(20):
-        while node._tasks:
-            await asyncio.gather(*node._tasks)
+        while node.tasks.running:
+            await asyncio.gather(*node.tasks.running)
 
 
 def add_earlier_messages(node: QueueNode, chunks: int) -> AppendRecord:
@@ -234,7 +234,7 @@ async def test_slow_restore_does_not_replace_its_successor(
     disk_ready.set()
     await wait_for_tasks(node)
     assert built_epochs == [SECOND_EPOCH]
-    assert not node.halted.done()
+    assert not node.tasks.halted.done()
 
 
 async def test_loss_and_reelection_in_one_step_replace_leader(

@@ -16,6 +16,7 @@ from message_queue.core.operations import Response
 from message_queue.core.placement.membership import initial_ring
 from message_queue.node.bootstrap import JoinRequest, RingAssignment, save_ring
 from message_queue.node.membership import ClusterMembership
+from message_queue.node.peer_table import PeerTable
 from message_queue.storage.ring_file import read_ring
 
 INITIAL_RING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
@@ -29,8 +30,7 @@ class FakeNode(SimpleNamespace):
             config=SimpleNamespace(
                 position=0, scheme="http", addr="a:1", public_addr="a:1", node_id=""
             ),
-            addresses={0: "a:1", 1: "b:1", 2: "c:1"},
-            ids={},
+            peers=PeerTable({}, {0: "a:1", 1: "b:1", 2: "c:1"}),
             replicator=SimpleNamespace(ring=ring),
             notify_change=lambda: None,
             tasks=[],

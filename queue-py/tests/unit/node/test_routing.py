@@ -27,6 +27,7 @@ from message_queue.core.operations import (
 )
 from message_queue.metrics import Metrics
 from message_queue.node.forwarding import ForwardHandler
+from message_queue.node.peer_table import PeerTable
 from message_queue.node.routing import Router
 
 LOCAL, REMOTE = 0, 1  # Node positions.
@@ -77,8 +78,8 @@ class FakeCluster:
         self.in_transit: list[tuple[int, NodeMessage]] = []
         self.statuses: dict[int, int] = {}
         """The response status of each produce, by message number."""
-        self.position, self.addresses, self.metrics = LOCAL, {REMOTE: "there:1"}, Metrics()
-        self.incarnation, self.silent_peers = 1, frozenset[int]()
+        self.position, self.incarnation, self.metrics = LOCAL, 1, Metrics()
+        self.peers = PeerTable({}, {REMOTE: "there:1"})
         self.begin = self.local.begin
         self.router = Router(self)
         self.handler = ForwardHandler(self.send, self.remote.begin, self.router.relay)

@@ -16,7 +16,7 @@ import pytest_asyncio
 
 from message_queue.clock import monotonic_ms
 from message_queue.core.replication import Effects, LeadershipLost
-from message_queue.node import node as node_module
+from message_queue.node import tick_schedule
 from message_queue.node.node import QueueNode
 from queue_support.isolated_node import isolated_node
 
@@ -59,8 +59,8 @@ async def idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[QueueNode, FakeCore]]:
     """A node that has just ticked and, if nothing happens, will not tick again for an hour."""
-    monkeypatch.setattr(node_module, "IDLE_TICK_MS", 3_600_000)
-    monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 3_600_000)
+    monkeypatch.setattr(tick_schedule, "IDLE_TICK_MS", 3_600_000)
+    monkeypatch.setattr(tick_schedule, "SETTLING_PERIOD_MS", 3_600_000)
     async with isolated_node(tmp_path) as node:
         node.replicator = core = FakeCore()  # type: ignore[assignment]  # partial fake
         node.leaderless_since.clear()
@@ -102,9 +102,9 @@ async def test_idle_node_stops_ticking(
     idle: tuple[QueueNode, FakeCore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, core = idle
-    monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 150)
+    monkeypatch.setattr(tick_schedule, "SETTLING_PERIOD_MS", 150)
     node.on_down(1)
-    while node._core_due_ms < monotonic_ms() + 60_000:
+    while node._ticks.core_due_ms < monotonic_ms() + 60_000:
         await wait_for_tick(core)  # Wait until the settling period is over.
     ticks_before = core.ticks
     await asyncio.sleep(0.3)
