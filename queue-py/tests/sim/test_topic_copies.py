@@ -12,8 +12,8 @@ from unittest import mock
 import msgspec
 import pytest
 
-from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord
+from message_queue.core.delivery.results import Outcome
 from message_queue.core.operations import (
     DeleteTopic,
     Export,
@@ -222,7 +222,7 @@ def test_deletion_finds_a_topic_that_has_never_reached_the_owner(
         await subscribe(cluster, "slow")
         inbox = cluster.roles("slow")[0].node.leaders[partition_of("slow")].inbox
         with monkeypatch.context() as patch:
-            patch.setattr(inbox, "accept", lambda *_: definite_failure("No quorum"))
+            patch.setattr(inbox, "accept", lambda *_, **__: Outcome.TRANSFER_PENDING)
             await cluster.call(publish(1, 2))
             await cluster.call(Purge("slow", delete=True))
         assert await cluster.consume("slow", wait_ms=2000) == []
