@@ -49,8 +49,9 @@ class AckHandler:
         else:
             lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
         if count == len(op.receipts) and leases.settle_leased(lsns, op.receipts):
-            result = _ONE_ACKED if count == 1 else AllAcked(count)
-            return result, [(lsn, lsn) for lsn in lsns]
+            if count == 1:
+                return _ONE_ACKED, [(lsns[0], lsns[0])]
+            return AllAcked(count), [(lsn, lsn) for lsn in lsns]
         verdicts: list[tuple[Verdict, int]] = []
         settling: list[tuple[int, int]] = []
         for first, last, receipt in _group_by_receipt(lsns, op.receipts):
