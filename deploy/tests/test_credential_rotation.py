@@ -13,14 +13,13 @@ from pathlib import Path
 import pytest
 
 from lock_manager import LockClient
-from lock_support.cluster import until
 from message_queue import QueueClient
 from nodekit.tests.test_tls import make_certificate, save_pem
 from secure_store import SecureClient, Trust, Unauthenticated
 from secure_store.transport.tls import make_certificate as make_store_certificate
 from store_support.cluster import make_pair
 from testkit.browser import tokens_file
-from testkit.cluster import Cluster, Reply
+from testkit.cluster import Cluster, Reply, until
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 

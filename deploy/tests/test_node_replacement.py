@@ -12,7 +12,6 @@ import pytest
 
 from lock_manager import LockClient
 from lock_manager import blocking as blocking_locks
-from lock_support import cluster as lock_support
 from mesi_cache import CacheClient
 from message_queue import QueueClient
 from queue_support.ring_cluster import (
@@ -22,7 +21,7 @@ from queue_support.ring_cluster import (
     wait_for_members,
 )
 from secure_store import SecureClient, Trust
-from testkit.cluster import Cluster, NodeView, Reply
+from testkit.cluster import Cluster, NodeView, Reply, waiting
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -31,7 +30,7 @@ NODES = 3  # Each node replaces the previous one, so the last never ran beside t
 ADMIN_TOKEN = "token-admin-123"
 
 
-until = partial(lock_support.until, timeout_s=60)
+until = partial(waiting.until, timeout_s=60)
 
 
 def create_cluster(main, flags, root, **options):

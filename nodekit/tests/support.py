@@ -6,9 +6,10 @@ import asyncio
 import re
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from aiohttp import web
 
@@ -18,6 +19,7 @@ from nodekit.http.errors import ApiError
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
 from nodekit.http.server import HttpServer
+from testkit.cluster import waiting
 
 
 @dataclass
@@ -141,8 +143,4 @@ def normalize(raw_response: bytes) -> bytes:
     return re.sub(rb"X-Request-Id: [0-9a-f]{12}-[0-9a-f]+\r", b"X-Request-Id: -\r", raw_response)
 
 
-async def wait_until(condition: Callable[[], object]) -> None:
-    """Wait until the condition holds, for at most ten seconds."""
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - the condition has no event to wait for
-            await asyncio.sleep(0.001)
+wait_until = partial(waiting.until, timeout_s=10, poll_s=0.001)

@@ -8,14 +8,15 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from nodekit.cli import supervisor
 from nodekit.tests.wrapper import EXIT_LEASE_LOST
+from testkit.cluster import until_blocking
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 pytestmark = [
@@ -42,11 +43,7 @@ LAUNCHERS = [
 ]
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "timed out"
-        time.sleep(0.01)
+wait_until = partial(until_blocking, poll_s=0.01)
 
 
 def is_running(pid: int) -> bool:

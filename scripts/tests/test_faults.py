@@ -6,9 +6,8 @@ import json
 import re
 import shutil
 import sys
-import time
 import tomllib
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from clusters import local_opener
 from nodekit.system import process_control
 from scripts.tests.sandbox import ROOT, Sandbox, copy_sources
 from services import SERVICES, Service
+from testkit.cluster import until_blocking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="requires bash and /proc")
@@ -30,11 +30,7 @@ def run_ok(sandbox: Sandbox, command: str) -> str:
     return result.stdout
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+wait_until = partial(until_blocking, timeout_s=60, poll_s=0.05)
 
 
 def read_proc(pid: int, name: str) -> str:

@@ -9,7 +9,7 @@ from testkit.cluster.namespaces import namespaces_unavailable
 from testkit.cluster.ports import Reservation, free_port
 from testkit.cluster.process import NodeProcess, ProcessFailure
 from testkit.cluster.proxy import LinkProxy
-from testkit.cluster.waiting import record_outcome, until
+from testkit.cluster.waiting import record_outcome, until, until_blocking
 
 __all__ = [
     "CAN_LIMIT_FILE_SIZE",
@@ -31,6 +31,7 @@ __all__ = [
     "namespaces_unavailable",
     "record_outcome",
     "until",
+    "until_blocking",
     "unverified_tls_context",
 ]
 

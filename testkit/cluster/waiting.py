@@ -64,6 +64,28 @@ async def until(
         await asyncio.sleep(poll_s)
 
 
+def until_blocking(
+    condition: Callable[[], T | None],
+    what: str = "",
+    *,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
+    poll_s: float = 0.02,
+) -> T:
+    """Poll a sync `condition` as `until` does, but block the calling thread.
+
+    Raises:
+        AssertionError: The condition was still false after `timeout_s` multiplied by
+            `TIMEOUT_SCALE`.
+    """
+    deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
+    while not (result := condition()):
+        assert time.monotonic() < deadline, (
+            f"timed out after {timeout_s} s waiting for: {what or condition}"
+        )
+        time.sleep(poll_s)
+    return result
+
+
 def record_outcome(
     history: History,
     operation: Operation,

@@ -29,6 +29,7 @@ from testkit.cluster import (
     ports,
     record_outcome,
     until,
+    until_blocking,
 )
 from testkit.cluster.ports import CAN_SHARE_PORTS
 from testkit.cluster.process import _parent_death_prefix
@@ -393,6 +394,13 @@ async def test_until_returns_the_value_or_names_the_condition() -> None:
 
     with pytest.raises(AssertionError, match="an impossible condition"):
         await until(never, "an impossible condition", timeout_s=0.05)
+
+
+def test_until_blocking_returns_the_value_or_names_the_condition() -> None:
+    values = iter([None, 0, "", "here"])
+    assert until_blocking(lambda: next(values)) == "here"
+    with pytest.raises(AssertionError, match="an impossible condition"):
+        until_blocking(lambda: False, "an impossible condition", timeout_s=0.05)
 
 
 def test_record_outcome_distinguishes_ok_fail_and_unknown() -> None:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 from mesi_cache import CacheNode
-from testkit.cluster import free_port
+from testkit.cluster import free_port, until
 
 
 def free_ports(count: int) -> list[int]:
@@ -41,26 +39,6 @@ async def wait_ready(*members: CacheNode) -> None:
         return status["ready"] and len(status["peers_connected"]) == len(members) - 1
 
     await until(lambda: all(map(is_ready, members)), "all nodes are ready and connected")
-
-
-async def until(condition: Callable[[], bool], description: str, timeout_s: float = 20.0) -> None:
-    """Poll until `condition` is true, or fail after `timeout_s`."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, (
-            f"timed out after {timeout_s} s waiting until {description}"
-        )
-        await asyncio.sleep(0.01)
-
-
-async def until_async(condition: Callable[[], Awaitable[bool]], description: str) -> None:
-    """Poll until the asynchronous `condition` is true, or fail after 20 seconds."""
-    deadline = time.monotonic() + 20
-    while True:
-        if await condition():
-            return
-        assert time.monotonic() < deadline, f"timed out after 20 s waiting until {description}"
-        await asyncio.sleep(0.01)
 
 
 def key_at(nodes: list[CacheNode], home: int, prefix: str = "k") -> str:

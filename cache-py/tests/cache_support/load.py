@@ -162,7 +162,7 @@ class Load:
         async def reached() -> bool:
             return len(self.recorder.history) >= goal
 
-        await until(reached, "the workload makes progress", START_TIMEOUT_S)
+        await until(reached, "the workload makes progress", timeout_s=START_TIMEOUT_S)
 
     def stop(self) -> None:
         self._stop = True

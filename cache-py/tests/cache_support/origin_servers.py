@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cache_support.embedded_nodes import until_async
-from testkit.cluster import free_port
+from testkit.cluster import free_port, until
 
 
 class HttpOriginServer:
@@ -96,7 +95,7 @@ async def redis_server(root: Path) -> AsyncIterator[int]:
         async def responds() -> bool:
             return await redis_command(port, "PING") == b"+PONG\r\n"
 
-        await until_async(responds, "redis is up")
+        await until(responds, "redis is up")
         yield port
     finally:
         process.kill()

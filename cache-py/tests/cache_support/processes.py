@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import sys
-import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from testkit.cluster import Cluster, HttpClient, NodeView, Reply
+from testkit.cluster import Cluster, HttpClient, NodeView, Reply, waiting
 from testkit.cluster.http import Outcome
 from testkit.history import History, Operation
 
@@ -46,19 +45,7 @@ def argv(*extra: str) -> Callable[[NodeView], list[str]]:
     return command
 
 
-async def until(
-    condition: Callable[[], Awaitable[Any]], description: str, timeout_s: float = 60.0
-) -> Any:
-    """Poll until `condition` returns a true value, and return that value."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        result = await condition()
-        if result:
-            return result
-        assert time.monotonic() < deadline, (
-            f"timed out after {timeout_s} s waiting until {description}"
-        )
-        await asyncio.sleep(0.02)
+until = partial(waiting.until, timeout_s=60)
 
 
 async def wait_connected(cluster: Cluster) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.embedded_nodes import key_at, nodes, until, until_async, wait_ready
+from cache_support.embedded_nodes import key_at, nodes, wait_ready
 from cache_support.origin_servers import (
     HttpOriginServer,
     http_origin,
@@ -21,6 +21,7 @@ from cache_support.origin_servers import (
 )
 from mesi_cache import CacheNode, CacheUnavailable, UnreadableValue
 from mesi_cache.storage.store import StoreUnavailableError
+from testkit.cluster import until
 
 pytestmark = pytest.mark.full
 
@@ -129,7 +130,7 @@ async def test_write_through_stores_before_responding(
             except CacheUnavailable:
                 return False
 
-        await until_async(works_again, "the store is back")
+        await until(works_again, "the store is back")
         assert origin.values[key] == b"10"
 
 
@@ -184,14 +185,14 @@ async def test_redis_read_through_and_write_back(tmp_path: Path) -> None:
                     and await redis_command(port, "GET", "app:n") == b"$2\r\n42\r\n"
                 )
 
-            await until_async(stored, "the origin has the writes")
+            await until(stored, "the origin has the writes")
             await a.delete("city")
             await restart(a, b)
 
             async def removed() -> bool:
                 return await redis_command(port, "EXISTS", "app:city") == b":0\r\n"
 
-            await until_async(removed, "the delete is written back")
+            await until(removed, "the delete is written back")
             assert await b.get("city") is None
             assert await b.set("city", 1) == 4
             assert await a.get("n") == 42

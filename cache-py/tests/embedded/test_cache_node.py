@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cache_support.embedded_nodes import free_ports, key_at, nodes, until, until_async, wait_ready
+from cache_support.embedded_nodes import free_ports, key_at, nodes, wait_ready
 from mesi_cache import (
     CacheNode,
     CacheUnavailable,
@@ -32,6 +32,7 @@ from mesi_cache import (
 )
 from mesi_cache.transport.wire import NewEpoch
 from mesi_cache.vendor.nodekit.peers.connections import Link
+from testkit.cluster import until
 
 
 async def test_reads_see_writes_from_other_node(tmp_path: Path) -> None:
@@ -131,7 +132,7 @@ async def test_ttl_is_visible_on_every_node(tmp_path: Path) -> None:
         async def expired() -> bool:
             return await b.get("short") is None and await a.get("short") is None
 
-        await until_async(expired, "the value has expired on both nodes")
+        await until(expired, "the value has expired on both nodes")
         assert await b.ttl("new") is not None
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cache_support.embedded_nodes import key_at, nodes, until_async
+from cache_support.embedded_nodes import key_at, nodes
 from mesi_cache import (
     CacheClient,
     CacheError,
@@ -21,6 +21,7 @@ from mesi_cache import (
     VersionMismatch,
 )
 from mesi_cache.cli import main
+from testkit.cluster import until
 
 
 async def test_client_has_same_api_as_node(tmp_path: Path) -> None:
@@ -139,4 +140,4 @@ async def test_requests_go_to_the_home(tmp_path: Path, host: str) -> None:
                 await cache.set(key, 1)
             return all(node.held(key) for node, key in zip(cluster, keys, strict=True))
 
-        await until_async(is_written_at_home, "each write goes to its key's home")
+        await until(is_written_at_home, "each write goes to its key's home")

@@ -23,8 +23,9 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from cache_support.embedded_nodes import key_at, nodes, until, until_async
+from cache_support.embedded_nodes import key_at, nodes
 from mesi_cache import CacheNode
+from testkit.cluster import until
 
 pytestmark = pytest.mark.full
 
@@ -126,7 +127,7 @@ async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
     async def recomputed() -> bool:
         return await load("x") == "second"
 
-    await until_async(recomputed, "the result is recomputed")
+    await until(recomputed, "the result is recomputed")
     assert source.calls == 2
 
 
@@ -144,7 +145,7 @@ async def test_claim_is_renewed_during_long_computation(
         claim = await pair[1].entry(memoized[1].key("x"))
         return bool(claim and claim.version > 1 and claim.ttl and claim.ttl > 2.1)
 
-    await until_async(renewed, "the claim has been renewed")
+    await until(renewed, "the claim has been renewed")
     source.proceed.set()
     assert await asyncio.gather(*calls) == ["first"] * 2
     assert source.calls == 1

@@ -10,11 +10,12 @@ from urllib.parse import urlsplit
 import msgspec
 import pytest
 
-from cache_support.embedded_nodes import nodes, until, until_async
+from cache_support.embedded_nodes import nodes
 from mesi_cache import CacheClient, PickleSerializer, blocking
 from mesi_cache.client import near_cache
 from mesi_cache.core.near.messages import PROTOCOL
 from mesi_cache.node import member
+from testkit.cluster import until
 
 pytestmark = pytest.mark.cluster
 
@@ -27,7 +28,7 @@ async def until_local(node, read):
         await asyncio.to_thread(read)
         return node.metrics()["reads"] == reads
 
-    await until_async(is_local, "the client has a copy")
+    await until(is_local, "the client has a copy")
 
 
 @pytest.mark.parametrize("capacity", [-1, "10", 1.5, True, None])
@@ -79,7 +80,7 @@ async def test_node_without_the_route_serves_ordinary_reads(tmp_path, monkeypatc
             assert await cache.get("k") == 1
             return (near_cache.log.name, logging.WARNING) in [r[:2] for r in caplog.record_tuples]
 
-        await until_async(has_warned, "the client logs a warning")
+        await until(has_warned, "the client logs a warning")
 
 
 @pytest.mark.parametrize(

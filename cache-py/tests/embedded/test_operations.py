@@ -15,7 +15,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from cache_support.embedded_nodes import free_ports, key_at, nodes, until, until_async
+from cache_support.embedded_nodes import free_ports, key_at, nodes
 from cache_support.origin_servers import http_origin, needs_redis, redis_command, redis_server
 from mesi_cache import (
     CacheClient,
@@ -27,6 +27,7 @@ from mesi_cache import (
     UnreadableValue,
     blocking,
 )
+from testkit.cluster import until
 
 pytestmark = pytest.mark.full
 
@@ -238,7 +239,7 @@ async def test_clear_covers_keys_that_only_redis_has(tmp_path: Path) -> None:
         async def is_deleted() -> bool:
             return await redis_command(port, "EXISTS", "mesi_cache:a:1", "a:2") == b":1\r\n"
 
-        await until_async(is_deleted, "Redis has only the other application's key")
+        await until(is_deleted, "Redis has only the other application's key")
 
 
 async def test_oversized_value_at_origin_can_be_replaced(

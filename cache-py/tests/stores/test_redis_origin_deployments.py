@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.embedded_nodes import until_async
 from cache_support.origin_servers import REDIS, needs_redis, redis_command, redis_server
 from mesi_cache import CacheNode, ConfigError
 from mesi_cache.core.records import Record
@@ -21,7 +20,7 @@ from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import OriginValue, OriginWrite, digest
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import SaveBatch, StoreUnavailableError
-from testkit.cluster import free_port
+from testkit.cluster import free_port, until
 
 pytestmark = [needs_redis, pytest.mark.full]
 
@@ -137,7 +136,7 @@ async def test_cluster_and_sentinel_are_refused_by_name(
         async def responds() -> bool:
             return await redis_command(port, "PING") == b"+PONG\r\n"
 
-        await until_async(responds, "redis is up")
+        await until(responds, "redis is up")
         with pytest.raises(ConfigError, match=name):
             await CacheNode(f"127.0.0.1:{free_port()}", data_dir=tmp_path / "d", store=url).start()
         with pytest.raises(StoreUnavailableError, match=name):

@@ -11,7 +11,6 @@ import aiohttp
 import pytest
 
 from cache_support.embedded_nodes import nodes
-from cache_support.embedded_nodes import until as until_true
 from cache_support.processes import until
 from cache_support.web_servers import REQUIRES_SERVERS, serve
 from mesi_cache.core.near.messages import Goodbye
@@ -85,7 +84,9 @@ async def test_workers_serve_current_copies_and_return_them(tmp_path, endings, s
                     await write_and_read_copies("recycled")
                 server.process.send_signal(signal.SIGHUP)
                 await write_and_read_copies("reloaded")
-        await until_true(lambda: not node.metrics()["near_clients"], "all sessions have ended")
+        await until(
+            lambda: not node.metrics()["near_clients"], "all sessions have ended", timeout_s=20
+        )
     assert endings["returned"]
     # A uvicorn worker that stalls for 0.1 s can exit before its near cache notices the signal.
     assert not endings["abandoned"] or program == "uvicorn"
@@ -97,8 +98,12 @@ async def test_recycled_celery_worker_returns_its_copies(tmp_path, endings):
         variables = {"BACKEND": "ClientCache", "LOCATION": node.url, "CAPACITY": "100"}
         program = "celery --concurrency 1 --max-tasks-per-child 1 --without-mingle"
         async with serve(tmp_path, program, "near_tasks", **variables):
-            await until_true(lambda: node.metrics()["near_hits"], "the task has hits", 60)
+            await until(lambda: node.metrics()["near_hits"], "the task has hits")
             await node.clear()
-            await until_true((tmp_path / "finished").exists, "the task has seen the change")
-            await until_true(lambda: not node.metrics()["near_clients"], "the worker has exited")
+            await until(
+                (tmp_path / "finished").exists, "the task has seen the change", timeout_s=20
+            )
+            await until(
+                lambda: not node.metrics()["near_clients"], "the worker has exited", timeout_s=20
+            )
     assert not endings["abandoned"]

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from lock_support.cluster import LockCluster, make_cluster, until
+from lock_support.cluster import LockCluster, make_cluster
 from lock_support.command_line import lock_manager, started
+from testkit.cluster import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 

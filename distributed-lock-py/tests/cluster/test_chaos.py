@@ -22,9 +22,9 @@ from pathlib import Path
 import pytest
 
 from lock_support.chaos_clients import SEMAPHORE, UNLEASED_LOCKS, ChaosClient, use_lock_client
-from lock_support.cluster import LockCluster, make_cluster, until
+from lock_support.cluster import LockCluster, make_cluster
 from testkit.checkers import elections, linearizable, locks
-from testkit.cluster import CLIENTS, namespaces_unavailable
+from testkit.cluster import CLIENTS, namespaces_unavailable, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
@@ -146,7 +146,7 @@ class FaultInjector:
                 history_size = len(self.history)
                 await until(
                     lambda history_size=history_size: len(self.history) > history_size + 10,
-                    PROGRESS_TIMEOUT_S,
+                    timeout_s=PROGRESS_TIMEOUT_S,
                 )
         for index in sorted(ALL_NODES):
             await self.cluster.ready(index)
@@ -207,12 +207,14 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
                 tasks.create_task(observer.watch_repeatedly(stop))
                 for name in ("ann", "bob"):
                     tasks.create_task(use_lock_client(cluster, name, history, stop, counts))
-                await until(lambda: len(history) > 100, PROGRESS_TIMEOUT_S)
+                await until(lambda: len(history) > 100, timeout_s=PROGRESS_TIMEOUT_S)
                 await injector.run_for(SOAK_S, lambda: total_counts()["retries"] > 0)
                 history_size = len(history)
-                await until(lambda: len(history) > history_size + 100, PROGRESS_TIMEOUT_S)
+                await until(lambda: len(history) > history_size + 100, timeout_s=PROGRESS_TIMEOUT_S)
                 # The clients choose their actions at random, so a slow run may lack one so far.
-                await until(lambda: total_counts() >= Counter(REQUIRED_LABELS), PROGRESS_TIMEOUT_S)
+                await until(
+                    lambda: total_counts() >= Counter(REQUIRED_LABELS), timeout_s=PROGRESS_TIMEOUT_S
+                )
                 stop.set()
             await wait_until_nodes_agree(cluster)
         finally:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.cluster import CLASSROOM_DEADLINE_S, make_cluster, until
+from lock_support.cluster import CLASSROOM_DEADLINE_S, make_cluster
+from testkit.cluster import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 

@@ -19,7 +19,8 @@ from lock_manager.client import (
     LockTimeout,
     Unavailable,
 )
-from lock_support.cluster import LockCluster, make_cluster, until
+from lock_support.cluster import LockCluster, make_cluster
+from testkit.cluster import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from lock_support.cluster import LockCluster, make_cluster, until
+from lock_support.cluster import LockCluster, make_cluster
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file, wait_until_idle
-from testkit.cluster import Reply
+from testkit.cluster import Reply, until
 
 if TYPE_CHECKING:
     from playwright.async_api import Page

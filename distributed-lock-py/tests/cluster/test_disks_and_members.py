@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.cluster import LockCluster, make_cluster, until
-from testkit.cluster import NoReply, Reply
+from lock_support.cluster import LockCluster, make_cluster
+from testkit.cluster import NoReply, Reply, until
 from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, flip_bit, limit_file_size
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.cluster import LockCluster, RecordingClient, make_cluster, until
+from lock_support.cluster import LockCluster, RecordingClient, make_cluster
 from testkit.checkers import locks as lock_checker
-from testkit.cluster import NoReply, Reply
+from testkit.cluster import NoReply, Reply, until
 from testkit.history import History
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from lock_support.cluster import DEADLINE_S, LockCluster, make_cluster, until
+from lock_support.cluster import DEADLINE_S, LockCluster, make_cluster
 from testkit.browser import tokens_file
-from testkit.cluster import Reply
+from testkit.cluster import Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from lock_support.cluster import LockCluster, make_cluster, until
+from lock_support.cluster import LockCluster, make_cluster
 from lock_support.command_line import COMMAND, finish, lock_manager, read_line, started
+from testkit.cluster import until
 
 pytestmark = [
     pytest.mark.cluster,

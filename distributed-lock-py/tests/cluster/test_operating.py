@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from lock_support.cluster import ELECTION_TIMEOUT_MS, MAIN, until
-from lock_support.command_line import lock_manager
-from testkit.cluster import HttpClient, NodeProcess, NoReply, Reply
+from lock_support.cluster import ELECTION_TIMEOUT_MS, MAIN
+from lock_support.command_line import Result, lock_manager
+from testkit.cluster import HttpClient, NodeProcess, NoReply, Reply, until
 from testkit.cluster.ports import Reservation
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -113,11 +113,11 @@ class DocsCluster:
         )
         urls = [self.rewrite("127.0.0.1:8000")]
 
-        async def try_command() -> str | None:  # Retry while an earlier change is in progress.
+        async def try_command() -> Result | None:  # Retry while an earlier change is in progress.
             result = await lock_manager(urls, *shlex.split(command)[1:])
-            return None if result.code else result.stdout
+            return None if result.code else result
 
-        output = (await until(try_command)).replace(str(self.root / "backup"), "locks.json")
+        output = (await until(try_command)).stdout.replace(str(self.root / "backup"), "locks.json")
         pattern = r"\d+".join(map(re.escape, expected.split("…")))
         assert not expected or re.fullmatch(pattern, output.strip()), (command, output)
 
@@ -160,18 +160,20 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
             address_matches and peer["voter"] and peer["connected"] and peer.get("match_index", 1)
         )
 
-    async def tokens() -> dict[str, list[int]] | None:
-        """Return the holders' fencing tokens by lock name, or `None` if the request failed."""
-        locks = (await cluster.request(f"{node1_url}/locks")).get("locks")
-        if locks is None:
-            return None
+    async def try_listing() -> dict[str, Any] | None:
+        body = await cluster.request(f"{node1_url}/locks")
+        return None if body.get("locks") is None else body
+
+    async def tokens() -> dict[str, list[int]]:
+        """Return the holders' fencing tokens by lock name, from the first successful listing."""
+        locks = (await until(try_listing))["locks"]
         return {lock["lock_name"]: [h["fencing_token"] for h in lock["holders"]] for lock in locks}
 
     for command in start_commands.values():
         cluster.start(command)
     for port, node in enumerate(cluster.nodes.values(), 8000):
         await node.wait_url(cluster.rewrite(f"http://127.0.0.1:{port}/readyz"))
-    original_tokens = await until(tokens)
+    original_tokens = await tokens()
     assert original_tokens["exclusive"] == [1]
     assert original_tokens["leased-after"] == [22]
 
@@ -194,7 +196,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
             await until(lambda: is_caught_up_voter("node4"))
         await cluster.run(command, expected)
     assert await cluster.nodes["node4"].wait() == 0
-    assert await until(tokens) == original_tokens
+    assert await tokens() == original_tokens
 
     take_backup, restore_backup = manual.pop("Back up") + manual.pop("Restore")
     for command, expected in (
@@ -216,7 +218,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
         assert rejected["error"] == "No leader"
     for command, expected in manual.pop("Lock manager"):  # In lost-majority.md.
         await cluster.run(command, expected)
-    assert await until(tokens) == original_tokens
+    assert await tokens() == original_tokens
     await cluster.run(*replace_commands[1])
     await until(lambda: is_caught_up_voter("node3"))
 
@@ -226,7 +228,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     await cluster.run(*restore_backup)
     for command, expected in manual.pop("Fencing tokens after a disaster"):
         await cluster.run(command, expected)
-    assert await until(tokens) == original_tokens
+    assert await tokens() == original_tokens
     assert not manual, "these sections of the manual were not run"
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from lock_support.cluster import DEADLINE_S, make_cluster, until
+from lock_support.cluster import DEADLINE_S, make_cluster
 from testkit.browser import tokens_file
-from testkit.cluster import Reply
+from testkit.cluster import Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from lock_support.cluster import LockCluster, make_cluster, until
-from testkit.cluster import Reply
+from lock_support.cluster import LockCluster, make_cluster
+from testkit.cluster import Reply, until
 
 pytestmark = pytest.mark.cluster
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from testkit.cluster import Cluster, HttpClient, NodeView, NoReply, Reply
-from testkit.cluster.waiting import TIMEOUT_SCALE
+from testkit.cluster import Cluster, HttpClient, NodeView, NoReply, Reply, until
+from testkit.cluster.waiting import DEFAULT_TIMEOUT_S, TIMEOUT_SCALE
 from testkit.history import History
 
 MAIN = Path(__file__).resolve().parents[2] / "src" / "main.py"
@@ -20,7 +19,7 @@ DEADLINE_S = 20.0 * TIMEOUT_SCALE
 ELECTION_TIMEOUT_MS = 1_000
 # In classroom mode, delayed messages split the vote in about four of ten elections, and each
 # attempt takes several seconds.
-CLASSROOM_DEADLINE_S = 4 * DEADLINE_S
+CLASSROOM_DEADLINE_S = 4 * DEFAULT_TIMEOUT_S  # `until` applies TIMEOUT_SCALE.
 
 
 def make_cluster(
@@ -81,7 +80,7 @@ class LockCluster(Cluster):
         return {}
 
     async def leader(
-        self, among: tuple[int, ...] | None = None, timeout_s: float = DEADLINE_S
+        self, among: tuple[int, ...] | None = None, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> int:
         """Wait for a leader, and return the index of the one with the highest term.
 
@@ -89,14 +88,15 @@ class LockCluster(Cluster):
         """
         indices = among if among is not None else tuple(range(self.size))
 
-        async def find_leader() -> int | None:
+        async def find_leader() -> tuple[int, int] | None:
             statuses = [(i, await self.status(i)) for i in indices]
             leaders = [
                 (status["term"], i) for i, status in statuses if status.get("state") == "LEADER"
             ]
-            return max(leaders)[1] if leaders else None
+            return max(leaders, default=None)
 
-        return await until(find_leader, timeout_s)
+        _, index = await until(find_leader, "a leader", timeout_s=timeout_s)
+        return index
 
     async def request(self, index: int, path: str, body: dict[str, Any] | None = None) -> Reply:
         """Send one request to one node, and assert that it responds."""
@@ -109,21 +109,6 @@ class LockCluster(Cluster):
                 reply = await client.post(path, body, timeout_s=DEADLINE_S + wait_s)
         assert isinstance(reply, Reply), reply
         return reply
-
-
-async def until(condition: Callable[[], Any], timeout_s: float = DEADLINE_S) -> Any:
-    """Poll `condition` until it returns a value other than `None` or `False`, and return it."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        result = condition()
-        if asyncio.iscoroutine(result):
-            result = await result
-        if result is not None and result is not False:
-            return result
-        assert time.monotonic() < deadline, (
-            f"the condition did not become true within {timeout_s} s"
-        )
-        await asyncio.sleep(0.02)
 
 
 class RecordingClient:

@@ -10,8 +10,8 @@ import pytest
 
 from message_queue.config import parse
 from message_queue.vendor.nodekit.config.settings import ConfigError
-from queue_support.nodes import MAIN, until
-from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservation
+from queue_support.nodes import MAIN
+from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservation, until
 
 pytestmark = pytest.mark.full
 
@@ -61,7 +61,7 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
                 responses[reply.status] = address, reply.json
             return responses.keys() == {201, 421} and responses[201][0] in str(responses[421][1])
 
-        await until("421 names the owner's advertised address", redirects_to_advertised_owner)
+        await until(redirects_to_advertised_owner, "421 names the owner's advertised address")
 
 
 def test_wildcard_listener_finds_position_by_advertised_address() -> None:

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from message_queue.core.placement.ring import partition_of
-from queue_support.nodes import MAIN, owner_of, queue_cluster, until
-from testkit.cluster import Cluster, HttpClient, Reply
+from queue_support.nodes import MAIN, owner_of, queue_cluster
+from testkit.cluster import Cluster, HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -161,7 +161,7 @@ async def test_backup_finds_a_message_that_moves_while_an_owner_fails(tmp_path: 
                     records.extend(page["records"])
                 return "next" not in page
 
-            await until("the backup is complete", read_page)
+            await until(read_page, "the backup is complete")
     found = [(record["queue"], record["body"][1]) for record in records if "body" in record]
     assert found[:8] == [(filler, str(n)) for n in range(8)]
     assert (dead, "m") in found

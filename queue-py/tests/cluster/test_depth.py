@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from queue_support.nodes import is_stored, owner_of, queue_cluster, until
-from testkit.cluster import HttpClient, Reply
+from queue_support.nodes import is_stored, owner_of, queue_cluster
+from testkit.cluster import HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -118,7 +118,7 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
                 "dead"
             ] == count  # type: ignore[no-any-return]
 
-        await until("all messages are dead letters", all_dead)
+        await until(all_dead, "all messages are dead letters")
         dead_letter = (
             await request_with_retry(client, "GET", "/queues/failing.dead/peek?max=1")
         ).json["messages"][0]
@@ -137,12 +137,12 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
                     "ready"
                 ] > 0  # type: ignore[no-any-return]
 
-            await until("the redrive has started", redrive_has_started)
+            await until(redrive_has_started, "the redrive has started")
             cluster.nodes[owner].kill()
             await redrive_request
             redrive_client.close()
             await until(
-                "the redrive has finished", lambda: _redrive_has_finished(survivor_client, count)
+                lambda: _redrive_has_finished(survivor_client, count), "the redrive has finished"
             )
             received_numbers: list[int] = []
             while len(received_numbers) < count:
@@ -163,7 +163,7 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
                 assert (reply.status, reply.json["messages"]) == (200, 0)
                 return True
 
-            await until("a new redrive is accepted and finds nothing", accepts_new_redrive)
+            await until(accepts_new_redrive, "a new redrive is accepted and finds nothing")
 
 
 async def _redrive_has_finished(client: HttpClient, count: int) -> bool:

@@ -13,8 +13,8 @@ from subprocess import CalledProcessError
 
 import pytest
 
-from queue_support.nodes import queue_cluster, until
-from testkit.cluster import Reply
+from queue_support.nodes import queue_cluster
+from testkit.cluster import Reply, until
 from testkit.cluster.disks import small_file_system
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -71,7 +71,7 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
                 reply = await client.post("/produce", {"queue": queue, "body": "after"})
                 return isinstance(reply, Reply) and reply.status == 201
 
-            await until("the node accepts messages again", has_recovered)
+            await until(has_recovered, "the node accepts messages again")
         assert cluster.nodes[0].running
         cluster.power_cut()
         # Fill the disk to check that the node still starts.

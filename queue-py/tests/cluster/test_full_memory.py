@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from queue_support.http_calls import get
-from queue_support.nodes import MAIN, owner_of, queue_cluster, until
-from testkit.cluster import HttpClient, Reply
+from queue_support.nodes import MAIN, owner_of, queue_cluster
+from testkit.cluster import HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -101,4 +101,4 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
                 reply = await post(non_owner_client, "/produce", {"queue": "full", "body": "after"})
                 return reply.status == 201
 
-            await until("the node accepts messages again", has_recovered)
+            await until(has_recovered, "the node accepts messages again")

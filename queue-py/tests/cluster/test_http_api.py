@@ -15,8 +15,8 @@ import pytest
 import pytest_asyncio
 
 from queue_support.http_calls import delete, get, has_waiting_consumer, post, produce, put
-from queue_support.nodes import owner_of, queue_cluster, until
-from testkit.cluster import Cluster, HttpClient, Reply
+from queue_support.nodes import owner_of, queue_cluster
+from testkit.cluster import Cluster, HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
 MESSAGE_FIELDS = {"id", "queue", "body", "headers", "attempt", "receipt", "enqueued_at"}
@@ -387,7 +387,7 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
     batch = {"queue": "work", "messages": [{"body": n, "headers": {"n": n}} for n in range(300)]}
     ids = (await post(client, "/produce", batch)).json["ids"]
     assert len((await get(client, "/consume?queue=work&max=1000")).json["messages"]) == 300
-    await until("all messages are dead letters", lambda: has_ready_count(client, "work.dead", 300))
+    await until(lambda: has_ready_count(client, "work.dead", 300), "all messages are dead letters")
     dead_letters = (await get(client, "/queues/work.dead/peek?max=1000")).json["messages"]
     assert sorted(dead_letter["source_id"] for dead_letter in dead_letters) == sorted(ids)
     assert {(dead_letter["source"], dead_letter["reason"]) for dead_letter in dead_letters} == {
@@ -400,7 +400,7 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
     assert (rejection.status, rejection.json["field"]) == (400, "most")
     limited = await post(client, "/queues/work/redrive", {"max": 3})
     assert (limited.status, limited.json["messages"]) == (200, 3)
-    await until("three messages are redriven", lambda: has_ready_count(client, "work", 3))
+    await until(lambda: has_ready_count(client, "work", 3), "three messages are redriven")
 
     # The first redrive cannot finish while its target is full, so the others overlap with it.
     await put(client, "/queues/work", {"max_length": 3})
@@ -414,13 +414,13 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
     async def others_are_rejected() -> bool:
         return sum(redrive.done() and redrive.result().status == 409 for redrive in redrives) == 5
 
-    await until("all redrives but one are rejected", others_are_rejected)
+    await until(others_are_rejected, "all redrives but one are rejected")
     await put(client, "/queues/work", {"max_length": None})
     replies = await asyncio.gather(*redrives)
     for owner_client in owner_clients:
         owner_client.close()
     assert sorted(reply.status for reply in replies) == [200] + [409] * 5
-    await until("all messages are redriven", lambda: has_ready_count(client, "work", 300))
+    await until(lambda: has_ready_count(client, "work", 300), "all messages are redriven")
     assert (await get(client, "/consume?queue=work.dead")).status == 204
 
 
@@ -433,7 +433,7 @@ async def test_redrive_accepts_source_or_dead_letter_queue_name(
     for message_id in ids:
         await consume_one(client, "source")
         assert (await post(client, "/nack", {"message_id": message_id})).status == 200
-    await until("all messages are dead letters", lambda: has_ready_count(client, "failed", 3))
+    await until(lambda: has_ready_count(client, "failed", 3), "all messages are dead letters")
     empty_redrive = await post(client, "/queues/unrelated/redrive", {})
     assert (empty_redrive.status, empty_redrive.json["messages"]) == (200, 0)
     for queue, limit in (("failed", 1), ("source", 2)):
@@ -509,6 +509,6 @@ async def test_queue_list_shows_waiting_consumers(cluster: Cluster, client: Http
     await put(client, "/queues/polled", {"visibility_ms": 30_000})
     async with cluster.client(0) as poll_client:
         poll = asyncio.create_task(get(poll_client, "/consume?queue=polled&wait_ms=20000"))
-        await until("the consumer is waiting", lambda: has_waiting_consumer(client, "polled"))
+        await until(lambda: has_waiting_consumer(client, "polled"), "the consumer is waiting")
         await produce(client, "polled", 1)
         assert (await poll).status == 200

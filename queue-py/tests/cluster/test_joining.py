@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.nodes import Recorder, lease_ready_ids, until
+from queue_support.nodes import Recorder, lease_ready_ids
 from queue_support.ring_cluster import (
     INITIAL_NODES,
     bootstrapped,
@@ -25,7 +25,7 @@ from queue_support.ring_cluster import (
 )
 from testkit.checkers import total_queue
 from testkit.checkers.verdict import Verdict
-from testkit.cluster import Cluster, Reply
+from testkit.cluster import Cluster, Reply, until
 from testkit.history import History
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -62,7 +62,7 @@ class Workload:
         async def has_progressed() -> bool:
             return len(self.history) >= target
 
-        await until("the clients have made progress", has_progressed)
+        await until(has_progressed, "the clients have made progress")
 
     def _iterations(self, seed: int) -> Iterator[tuple[str, random.Random]]:
         """Yield a random queue and the random generator until the workload stops."""
@@ -155,7 +155,7 @@ async def test_join_and_leave_lose_and_duplicate_nothing(
         async def addresses_are_current() -> bool:
             return {node["addr"] for node in (await get_ring(moved, 3))["nodes"]} == addresses
 
-        await until("the nodes know the new addresses", addresses_are_current)
+        await until(addresses_are_current, "the nodes know the new addresses")
 
 
 async def wait_until_departed(cluster: Cluster, index: int) -> None:
@@ -173,4 +173,4 @@ async def wait_until_departed(cluster: Cluster, index: int) -> None:
             and reply.json["definite"] is True
         )
 
-    await until("the node knows that it has left", has_departed)
+    await until(has_departed, "the node knows that it has left")

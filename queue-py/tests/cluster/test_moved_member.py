@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.nodes import until
 from queue_support.ring_cluster import bootstrapped, get_ring, post_with_retry, wait_for_members
+from testkit.cluster import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -27,7 +27,7 @@ async def test_moved_member_recovers_from_a_lost_disk(tmp_path: Path) -> None:
             rings = [await get_ring(cluster, index) for index in range(3)]
             return all(ring["nodes"][3]["addr"] == address for ring in rings)
 
-        await until("all members know the new address", is_known)
+        await until(is_known, "all members know the new address")
         reply = await post_with_retry(cluster, 0, "/admin/join", {"addr": address})
         assert (reply.json["status"], reply.json["position"]) == ("member", 3)
 

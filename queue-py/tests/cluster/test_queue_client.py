@@ -24,13 +24,8 @@ from message_queue.client import (
     Unavailable,
     flushing,
 )
-from queue_support.nodes import (
-    MAIN,
-    lease_ready_ids,
-    queue_cluster,
-    until,
-)
-from testkit.cluster import Cluster, Reply, free_port
+from queue_support.nodes import MAIN, lease_ready_ids, queue_cluster
+from testkit.cluster import Cluster, Reply, free_port, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pytest.mark.full]
 
@@ -96,7 +91,7 @@ async def test_prefetch_limits_leases_and_unused_messages_are_released(
         counts = await queue_stats(cluster, "prefetch")
         return (counts["ready"], counts["in_flight"]) == (20, 0)
 
-    await until("the prefetched messages are ready again", all_released)
+    await until(all_released, "the prefetched messages are ready again")
     async with await first_message(q, "prefetch", prefetch=1) as message:
         assert (message.body, message.attempt) == (10, 1)
 

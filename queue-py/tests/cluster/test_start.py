@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.nodes import queue_cluster, until
-from testkit.cluster import HttpClient, Reply
+from queue_support.nodes import queue_cluster
+from testkit.cluster import HttpClient, Reply, until
 
 pytestmark = pytest.mark.cluster
 
@@ -28,9 +28,9 @@ async def test_recovering_node_is_live_but_not_ready(
     try:
         cluster.start(0)
         async with cluster.client(0) as client:
-            await until("the node is live", lambda: responds_with(client, "/healthz", 200, ""))
+            await until(lambda: responds_with(client, "/healthz", 200, ""), "the node is live")
             await until(
-                "it is recovering", lambda: responds_with(client, "/readyz", 503, "reading its log")
+                lambda: responds_with(client, "/readyz", 503, "reading its log"), "it is recovering"
             )
             reply = await client.post("/produce", {"queue": "q", "body": 1})
             assert isinstance(reply, Reply)
@@ -44,11 +44,11 @@ async def test_recovering_node_is_live_but_not_ready(
         cluster.start(0)
         async with cluster.client(0) as client:
             await until(
-                "it is recovering", lambda: responds_with(client, "/readyz", 503, "reading its log")
+                lambda: responds_with(client, "/readyz", 503, "reading its log"), "it is recovering"
             )
             # Opening and closing the FIFO yields an empty snapshot, which is invalid and ignored.
             await asyncio.to_thread((log_dir / "index.snapshot").write_bytes, b"")
-            await until("the node is ready", lambda: responds_with(client, "/readyz", 200, ""))
+            await until(lambda: responds_with(client, "/readyz", 200, ""), "the node is ready")
         assert not (log_dir / "index.snapshot").exists()
     finally:
         cluster.close()

@@ -13,9 +13,9 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from queue_support.nodes import owner_of, queue_cluster, until
+from queue_support.nodes import owner_of, queue_cluster
 from queue_support.stream_client import StreamClient
-from testkit.cluster import Cluster, Reply
+from testkit.cluster import Cluster, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module"), pytest.mark.full]
 
@@ -240,8 +240,8 @@ async def test_closing_connection_cancels_subscription(
 
         async with cluster.client(0) as client:
             await client.request("PUT", "/queues/gone", body=b"{}")
-        await until("the subscription is waiting", is_waiting)
-    await until("the subscription is gone", is_not_waiting)
+        await until(is_waiting, "the subscription is waiting")
+    await until(is_not_waiting, "the subscription is gone")
     async with cluster.client(1) as client:
         await client.post("/produce", {"queue": "gone", "body": 1})
         reply = await client.get("/consume?queue=gone")

@@ -13,9 +13,9 @@ import pytest
 import pytest_asyncio
 
 from queue_support.http_calls import get, has_waiting_consumer, post, produce, put
-from queue_support.nodes import owner_of, queue_cluster, until, wait_until_balanced
+from queue_support.nodes import owner_of, queue_cluster, wait_until_balanced
 from queue_support.pipelining import Pipeline, get_request, post_request
-from testkit.cluster import Cluster, Reply
+from testkit.cluster import Cluster, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
 
@@ -28,8 +28,8 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         cluster.start(0)
         cluster.start(1)
         await until(
-            "two initial nodes report that they wait for the third",
             lambda: _is_waiting_for_third_node(cluster),
+            "two initial nodes report that they wait for the third",
         )
         await cluster.start_all()
         await wait_until_balanced(cluster)
@@ -146,13 +146,13 @@ async def test_long_poll_is_woken_by_produce_delay_and_nack(cluster: Cluster) ->
         await put(client, "/queues/poll", {"visibility_ms": 30_000})
         for fields in ({}, {"delay_ms": 300}):
             poll = asyncio.create_task(get(poll_client, "/consume?queue=poll&wait_ms=15000"))
-            await until("a consumer is waiting", lambda: has_waiting_consumer(client, "poll"))
+            await until(lambda: has_waiting_consumer(client, "poll"), "a consumer is waiting")
             await produce(client, "poll", "x", **fields)
             assert (await poll).status == 200
             first = (await poll).json
             nack = {"message_id": first["id"], "receipt": first["receipt"], "delay_ms": 200}
             poll = asyncio.create_task(get(poll_client, "/consume?queue=poll&wait_ms=15000"))
-            await until("a consumer is waiting", lambda: has_waiting_consumer(client, "poll"))
+            await until(lambda: has_waiting_consumer(client, "poll"), "a consumer is waiting")
             assert (await post(client, "/nack", nack)).status == 200
             second = (await poll).json
             assert second["id"] == first["id"]
@@ -169,7 +169,7 @@ async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
             poll = asyncio.create_task(
                 disconnecting_client.get("/consume?queue=disconnect&wait_ms=15000")
             )
-            await until("the poll is waiting", lambda: has_waiting_consumer(client, "disconnect"))
+            await until(lambda: has_waiting_consumer(client, "disconnect"), "the poll is waiting")
             disconnecting_client.close()
             await poll  # The socket is closed only in the next event loop iteration.
             message_id = await produce(client, "disconnect", "x")
@@ -214,7 +214,7 @@ async def test_disconnect_with_pipelined_polls_leases_nothing(cluster: Cluster) 
         for index in (owner, (owner + 1) % 3):
             disconnecting_client = await Pipeline.open(cluster, index)
             disconnecting_client.write([get_request(poll)] * 5)
-            await until("a poll waits", lambda: has_waiting_consumer(client, "pipelined-polls"))
+            await until(lambda: has_waiting_consumer(client, "pipelined-polls"), "a poll waits")
             await disconnecting_client.close()
             message_id = await produce(client, "pipelined-polls", "x")
             received = (await get(client, "/consume?queue=pipelined-polls&wait_ms=10000")).json
@@ -309,7 +309,7 @@ async def test_redrive_returns_dead_letters_to_source(cluster: Cluster) -> None:
         async def all_dead() -> bool:
             return (await get(client, "/queues/again")).json["dead"] == 3
 
-        await until("all messages are dead letters", all_dead)
+        await until(all_dead, "all messages are dead letters")
         await put(client, "/queues/again", {"max_deliveries": 5, "visibility_ms": 30_000})
         reply = await post(client, "/queues/again/redrive", {})
         assert (reply.status, reply.json["messages"]) == (200, 3)
@@ -320,7 +320,7 @@ async def test_redrive_returns_dead_letters_to_source(cluster: Cluster) -> None:
         async def none_dead() -> bool:
             return (await get(client, "/queues/again")).json["dead"] == 0
 
-        await until("no dead letters are left", none_dead)
+        await until(none_dead, "no dead letters are left")
 
 
 async def test_ack_can_fetch_next_message(cluster: Cluster) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -40,6 +41,7 @@ from queue_support.http_requests import (
     WAITING_PARTITION,
     fake_id,
 )
+from testkit.cluster import waiting
 
 WRONG_NODE = error_response(421, "Wrong node", owner="127.0.0.1:8001")
 Address = tuple[str, int]
@@ -192,11 +194,7 @@ class FakeNode:
         return {"id": "a"}
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Poll until `condition` is true."""
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.001)
+until = partial(waiting.until, poll_s=0.001)
 
 
 class RawConnection:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -15,7 +14,7 @@ import msgspec
 import testkit.cluster
 from queue_support.http_calls import get
 from testkit.checkers import total_queue
-from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply
+from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History, Operation
 
@@ -89,16 +88,6 @@ def proxy_launcher_args(view: NodeView) -> list[str]:
     return [str(PROXY_LAUNCHER), routes] if routes else []
 
 
-async def until(description: str, condition: Callable[[], Awaitable[bool]]) -> None:
-    """Poll until `condition` is true, and fail after `DEADLINE_S`."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not await condition():
-        assert time.monotonic() < deadline, (
-            f"timed out after {DEADLINE_S} s waiting until {description}"
-        )
-        await asyncio.sleep(0.05)
-
-
 def check_history(history: History, stored: Set[str], save_as: Path, label: str) -> None:
     """Assert that no message was lost and that every duplicate delivery has a cause.
 
@@ -138,7 +127,7 @@ async def wait_until_balanced(cluster: Cluster, token: str | None = None) -> Non
                 return False
         return True
 
-    await until("every partition has its preferred owner", is_balanced)
+    await until(is_balanced, "every partition has its preferred owner")
 
 
 async def owner_of(cluster: Cluster, queue: str, via: int = 0) -> int:
@@ -157,7 +146,7 @@ async def owner_of(cluster: Cluster, queue: str, via: int = 0) -> int:
             found.append([view.bind() for view in cluster.views].index(partition["owner"]))
         return bool(found)
 
-    await until(f"{queue} has its preferred owner", has_owner)
+    await until(has_owner, f"{queue} has its preferred owner")
     return found[-1]
 
 
@@ -256,7 +245,7 @@ async def lease_ready_ids(cluster: Cluster, queue: str, via: int = 0) -> set[str
             ids.update(message["id"] for message in reply.json["messages"])
         return reply.status == 204
 
-    await until(f"{queue} has no ready messages", lease_more)
+    await until(lease_more, f"{queue} has no ready messages")
     return ids
 
 
@@ -269,7 +258,7 @@ async def configure(cluster: Cluster, queue: str) -> None:
             reply = await client.request("PUT", f"/queues/{queue}", body=settings)
         return isinstance(reply, Reply) and reply.status == 200
 
-    await until(f"{queue} is configured", is_configured)
+    await until(is_configured, f"{queue} is configured")
 
 
 async def producer(
@@ -336,6 +325,6 @@ async def drain(cluster: Cluster, queues: Sequence[str], via: int = 0) -> set[st
                 reply = await client.get(f"/queues/{queue}")
             return isinstance(reply, Reply) and reply.status == 200 and not reply.json["in_flight"]
 
-        await until(f"{queue} has no messages in flight", has_no_leases)
+        await until(has_no_leases, f"{queue} has no messages in flight")
         ids |= await lease_ready_ids(cluster, queue, via)
     return ids

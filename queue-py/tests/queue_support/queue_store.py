@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from message_queue.core.messages import (
 from message_queue.core.replication import PartitionState
 from message_queue.storage.log import Fsync
 from message_queue.storage.store import Store
+from testkit.cluster import until
 
 EPOCH = 65
 
@@ -61,9 +61,7 @@ class StoreHarness:
         self.store.persist(self.batch, records)
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(10):
-            while not condition():  # noqa: ASYNC110 - There is no event to wait for.
-                await asyncio.sleep(0.005)
+        await until(condition, timeout_s=10, poll_s=0.005)
 
     async def wait_durable(self) -> None:
         """Wait until every batch is durable."""

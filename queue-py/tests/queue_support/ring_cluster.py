@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from queue_support.nodes import MAIN, has_preferred_owners, proxy_launcher_args, until
-from testkit.cluster import Cluster, NodeView, Reply
+from queue_support.nodes import MAIN, has_preferred_owners, proxy_launcher_args
+from testkit.cluster import Cluster, NodeView, Reply, until
 
 INITIAL_NODES = 3
 
@@ -78,7 +78,7 @@ async def post_with_retry(cluster: Cluster, index: int, path: str, body: object)
         replies.append(reply)
         return reply.status != 503
 
-    await until(f"{path} is available", is_available)
+    await until(is_available, f"{path} is available")
     return replies[-1]
 
 
@@ -102,7 +102,7 @@ async def wait_for_members(cluster: Cluster, index: int, version: int, members: 
         positions = {node["position"] for node in ring["nodes"]}
         return ring["version"] >= version and ring["change"] is None and positions == members
 
-    await until(f"the ring has version {version} and members {members}", is_complete)
+    await until(is_complete, f"the ring has version {version} and members {members}")
 
 
 async def wait_for_preferred_owners(cluster: Cluster, index: int) -> dict[int, str]:
@@ -114,5 +114,5 @@ async def wait_for_preferred_owners(cluster: Cluster, index: int) -> dict[int, s
         owners.update({p["partition"]: p["owner"] for p in partitions})
         return has_preferred_owners(partitions)
 
-    await until("every partition has its preferred owner", is_balanced)
+    await until(is_balanced, "every partition has its preferred owner")
     return owners

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,7 @@ from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader
 from message_queue.storage.log import Fsync
 from message_queue.storage.store import Store
+from testkit.cluster import waiting
 
 
 class SoloNode:
@@ -234,11 +236,7 @@ def to_log_entries(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
     return tuple(entries)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` is true."""
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.005)
+until = partial(waiting.until, poll_s=0.005)
 
 
 async def produce_numbered(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:

@@ -26,7 +26,7 @@ from queue_support.sqs_clients import (
     sqs_client,
     sqs_cluster,
 )
-from testkit.cluster import Cluster, until
+from testkit.cluster import Cluster, until_blocking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 CELERY_WORKER = """
@@ -291,7 +291,7 @@ def test_move_task_moves_only_messages_present_at_start(nodes: list[Any]) -> Non
     def get_move_task() -> Any:
         return second_node.list_message_move_tasks(SourceArn=queue_arn("parked"))["Results"][0]
 
-    asyncio.run(until(lambda: get_move_task()["Status"] != "RUNNING"))
+    until_blocking(lambda: get_move_task()["Status"] != "RUNNING")
     assert (get_move_task()["Status"], get_move_task()["ApproximateNumberOfMessagesMoved"]) == (
         "COMPLETED",
         2,
@@ -367,7 +367,7 @@ def test_celery_uses_queue_as_broker(cluster: Cluster, tmp_path: Path) -> None:
         )
 
     with celery_worker(program, tmp_path):
-        asyncio.run(until(is_done, timeout_s=CELERY_TIMEOUT_S))
+        until_blocking(is_done, timeout_s=CELERY_TIMEOUT_S)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
@@ -378,7 +378,7 @@ def test_celery_worker_survives_a_rolling_restart(cluster: Cluster, tmp_path: Pa
         def is_written() -> bool:
             return results_file.exists() and line in results_file.read_text("utf-8")
 
-        asyncio.run(until(is_written, line, timeout_s=CELERY_TIMEOUT_S))
+        until_blocking(is_written, line, timeout_s=CELERY_TIMEOUT_S)
 
     with load_balancer([view.bind() for view in cluster.views]) as address:
         program = CELERY_WORKER.format(key=KEY, address=address, queue="rolling", wait_s=20)
@@ -386,7 +386,7 @@ def test_celery_worker_survives_a_rolling_restart(cluster: Cluster, tmp_path: Pa
             wait_for("again 1")
             for index in range(3):
                 stats_url = f"{cluster.urls[index]}/queues/rolling"
-                asyncio.run(until(lambda url=stats_url: native_request(url)["waiting_consumers"]))
+                until_blocking(lambda url=stats_url: native_request(url)["waiting_consumers"])
                 assert asyncio.run(cluster.nodes[index].terminate()) == 0
                 cluster.start(index)
                 asyncio.run(cluster.ready(index))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
 from collections.abc import Iterator
@@ -26,7 +25,7 @@ from queue_support.sqs_clients import (
     sqs_client,
     sqs_cluster,
 )
-from testkit.cluster import Cluster, until
+from testkit.cluster import Cluster, until_blocking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 BROADCAST_WORKER = """
@@ -411,4 +410,4 @@ def test_celery_broadcast_reaches_every_worker(cluster: Cluster, tmp_path: Path)
         def all_are_done() -> bool:
             return all(file.exists() and file.read_text("utf-8") == "é" for file in results)
 
-        asyncio.run(until(all_are_done, timeout_s=CELERY_TIMEOUT_S))
+        until_blocking(all_are_done, timeout_s=CELERY_TIMEOUT_S)

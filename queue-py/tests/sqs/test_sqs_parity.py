@@ -19,7 +19,7 @@ from botocore.exceptions import ClientError
 
 from queue_support.nodes import wait_until_balanced
 from queue_support.sqs_clients import native_request, queue_arn, sqs_client, sqs_cluster
-from testkit.cluster import Cluster, until
+from testkit.cluster import Cluster, until_blocking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 MIB = 1 << 20
@@ -54,7 +54,7 @@ def attributes_of(sqs: Any, url: str) -> dict[str, str]:
 
 def wait_until_visible(sqs: Any, url: str) -> None:
     key = "ApproximateNumberOfMessagesNotVisible"
-    asyncio.run(until(lambda: attributes_of(sqs, url)[key] == "0"))
+    until_blocking(lambda: attributes_of(sqs, url)[key] == "0")
 
 
 def send_form(url: str, form: dict[str, str] | None = None, **headers: str) -> tuple[int, Any]:
@@ -145,7 +145,7 @@ def test_fifo_group_arrives_together_and_stays_a_group_when_dead(sqs: Any) -> No
         assert not receive(sqs, url)
         return attributes_of(sqs, dead_url)["ApproximateNumberOfMessages"] == "3"
 
-    asyncio.run(until(all_moved))
+    until_blocking(all_moved)
     [first] = receive(sqs, dead_url)
     assert (first["Body"], first["Attributes"]["MessageGroupId"]) == ("a", "g")
     assert not receive(sqs, dead_url)
@@ -160,7 +160,7 @@ def test_deleted_queue_is_not_created_again(cluster: Cluster, sqs: Any) -> None:
         sender.send_message(QueueUrl=url, MessageBody="a")
     receive(sqs, url)
     receive(sqs, url)
-    asyncio.run(until(lambda: attributes_of(sqs, dead_url)["ApproximateNumberOfMessages"] != "0"))
+    until_blocking(lambda: attributes_of(sqs, dead_url)["ApproximateNumberOfMessages"] != "0")
     sqs.delete_queue(QueueUrl=url)
     for sender in senders:
         with pytest.raises(sender.exceptions.QueueDoesNotExist):
@@ -170,7 +170,7 @@ def test_deleted_queue_is_not_created_again(cluster: Cluster, sqs: Any) -> None:
     def status() -> str:
         return sqs.list_message_move_tasks(SourceArn=queue_arn("shared"))["Results"][0]["Status"]
 
-    asyncio.run(until(lambda: status() != "RUNNING"))
+    until_blocking(lambda: status() != "RUNNING")
     assert status() == "FAILED"
     assert "QueueUrls" not in sqs.list_queues(QueueNamePrefix="gone")
 
@@ -235,7 +235,7 @@ def test_restart_ends_long_polls_cleanly_and_keeps_a_created_queue(cluster: Clus
             sqs_poll = pool.submit(receive, poller, url, WaitTimeSeconds=20)
             native_poll = pool.submit(native_request, f"{address}/consume?queue=born&wait_ms=19000")
             stats_url = f"{address}/queues/born"
-            asyncio.run(until(lambda url=stats_url: native_request(url)["waiting_consumers"] == 2))
+            until_blocking(lambda url=stats_url: native_request(url)["waiting_consumers"] == 2)
             assert asyncio.run(cluster.nodes[index].terminate()) == 0
             assert (sqs_poll.result(), native_poll.result()) == ([], None)
         cluster.start(index)

@@ -20,8 +20,8 @@ from secure_store.client import Conflict, NotFound, SecureClient, Unauthenticate
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.cli import subprocesses
 from secure_store.vendor.nodekit.system import process
-from store_support.cluster import USER, eventually, http_get, make_pair, run_command, set_value
-from testkit.cluster import Cluster
+from store_support.cluster import USER, http_get, make_pair, run_command, set_value
+from testkit.cluster import Cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 TOKEN = "token-admin-123"
@@ -227,7 +227,7 @@ async def _wait_until_link_is_reported(cluster: Cluster) -> None:
         async def is_reported() -> bool:
             return (await http_get(admin, "/status")).json["apart"] is None
 
-        await eventually(is_reported)
+        await until(is_reported)
         assert (await set_value(admin, "k", 1)).status == 200  # A write flushes the audit log.
 
 
@@ -307,7 +307,7 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         (tmp_path / "data" / "nodeA" / "master.key").write_text("invalid")
         tokens_file = tmp_path / "tokens.json"
         tokens_file.write_text(tokens_file.read_text().replace('"admin"', '"admin", "misspelled"'))
-        await eventually(has_both_warnings)
+        await until(has_both_warnings)
         result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key")
         assert failed_checks(result) >= {"master-key", "tokens"}
         assert "The master key file" in result.stdout
@@ -351,7 +351,7 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
             audit_path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            await eventually(lambda: _evaluate(lambda: "restored" in audit_path.read_text()))
+            await until(lambda: "restored" in audit_path.read_text())
             # The old replica and the restored primary reject each other.
             cluster.start(1)
             await cluster.nodes[0].wait_log("Replica belongs to another cluster")
@@ -369,13 +369,13 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
             async def has_joined() -> bool:
                 return (await http_get(new_replica, "/get?key=kept")).status == 200
 
-            await eventually(has_joined)
+            await until(has_joined)
         async with make_client(cluster, tmp_path) as store:
 
             async def write_is_replicated() -> bool:
                 return not (await store.set("kept", "again")).degraded
 
-            await eventually(write_is_replicated)
+            await until(write_is_replicated)
         await cluster.terminate_all()
     for name in ("nodeA", "nodeB"):
         assert (await run(tmp_path, "doctor", "--id", name)).stdout == "ok\n"
@@ -406,10 +406,10 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
                 acknowledged += 1
 
         writer_task = asyncio.create_task(increment())
-        await eventually(lambda: _evaluate(lambda: acknowledged >= 15))
+        await until(lambda: acknowledged >= 15)
         handover = await run(tmp_path, "promote", "--url", cluster.url(1))
         assert handover.returncode == 0, handover.stderr
-        await eventually(lambda: _evaluate(lambda: acknowledged >= 30))
+        await until(lambda: acknowledged >= 30)
         cluster.kill(1)
         promoted = await run(tmp_path, "promote", "--url", cluster.url(0))
         cluster.start(1)
@@ -418,14 +418,9 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
         await asyncio.wait_for(writer_task, 60)
         assert (await store.get("n")).value == 60
         assert len(await store.history("n")) == 20
-        await eventually(lambda: _evaluate(lambda: watched_values[-1:] == [60]))
+        await until(lambda: watched_values[-1:] == [60])
         watch_task.cancel()
         assert watched_values == sorted(set(watched_values)), "events must be ordered and unique"
-
-
-async def _evaluate(predicate) -> bool:
-    """Adapt a plain predicate for `eventually`, which expects an awaitable."""
-    return predicate()
 
 
 async def test_client_methods_against_real_pair(tmp_path: Path) -> None:

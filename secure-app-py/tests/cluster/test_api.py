@@ -11,15 +11,8 @@ from typing import Any
 
 import pytest
 
-from store_support.cluster import (
-    eventually,
-    http_get,
-    http_request,
-    json_body,
-    running_pair,
-    set_value,
-)
-from testkit.cluster import Cluster, HttpClient
+from store_support.cluster import http_get, http_request, json_body, running_pair, set_value
+from testkit.cluster import Cluster, HttpClient, until
 
 pytestmark = pytest.mark.cluster
 
@@ -241,7 +234,7 @@ async def test_expired_value_is_unreadable_on_both_nodes(cluster: Cluster, admin
         async with cluster.client(1) as replica:
             return (await http_get(replica, "/get?key=brief")).status == 404
 
-    await eventually(is_gone_on_replica)
+    await until(is_gone_on_replica)
     assert (await http_get(admin, "/get?key=brief")).status == 404
 
 
@@ -262,7 +255,7 @@ async def test_expired_value_is_destroyed_on_both_disks(
     async def is_destroyed_on_both_nodes() -> bool:
         return all(stored_versions(index) == [("kept", 1), ("over", 2)] for index in (0, 1))
 
-    await eventually(is_destroyed_on_both_nodes)
+    await until(is_destroyed_on_both_nodes)
     for index in (0, 1):
         async with cluster.client(index) as client:
             versions = (await http_get(client, "/history?key=over")).json["versions"]

@@ -9,8 +9,9 @@ from urllib.parse import quote
 import pytest
 import pytest_asyncio
 
-from store_support.cluster import ADMIN, USER, Pair, eventually, http_request, make_pair
+from store_support.cluster import ADMIN, USER, Pair, http_request, make_pair
 from testkit.browser import PHONE_VIEWPORT, Visitor
+from testkit.cluster import until
 
 if TYPE_CHECKING:
     from playwright.async_api import Locator, Page
@@ -229,7 +230,7 @@ async def test_overwrite_does_not_reuse_a_deadline_that_has_passed(
     )
     editor = await open_editor(visitor, cluster, "timed/brief")
     await request_json(cluster, "POST", "/set", {"key": "timed/brief", "value": "b", "ttl_ms": 500})
-    await eventually(has_expired)
+    await until(has_expired)
     await editor.get_by_role("button", name="Save").click()
     await editor.get_by_role("button", name="Overwrite").click()
     await expect(editor).to_have_count(0)

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from store_support.cluster import ADMIN, MAIN, Pair, eventually, http_get, http_request, set_value
-from testkit.cluster import Cluster, HttpClient, NodeView
+from store_support.cluster import ADMIN, MAIN, Pair, http_get, http_request, set_value
+from testkit.cluster import Cluster, HttpClient, NodeView, until
 from testkit.cluster.disks import fill_file_system, small_file_system
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -75,7 +75,7 @@ async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
             async def contains_text() -> bool:
                 return text in str((await http_get(client, path)).json)
 
-            await eventually(contains_text)
+            await until(contains_text)
 
         assert (await set_value(primary, "old", "kept")).status == 200
         await wait_for_text(replica, "/get?key=old", "kept")

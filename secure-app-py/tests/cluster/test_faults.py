@@ -20,7 +20,6 @@ from secure_store.storage.keyring import open_keyring
 from store_support.cluster import (
     ADMIN,
     MAIN,
-    eventually,
     http_get,
     json_body,
     make_pair,
@@ -112,7 +111,7 @@ async def test_audit_verify_classifies_tampering(tmp_path: Path) -> None:
             async def is_anchored() -> bool:
                 return ((await get_status(cluster, 1))["audit"]["peer_anchor_seq"] or 0) >= 10
 
-            await eventually(is_anchored)
+            await until(is_anchored)
         url = cluster.url(1)
         path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
         lines = path.read_bytes().splitlines(keepends=True)

@@ -10,15 +10,8 @@ from typing import Any
 
 import pytest
 
-from store_support.cluster import (
-    ADMIN,
-    eventually,
-    files_under,
-    http_get,
-    make_pair,
-    set_value,
-)
-from testkit.cluster import HttpClient, Reply
+from store_support.cluster import ADMIN, files_under, http_get, make_pair, set_value
+from testkit.cluster import HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -129,14 +122,14 @@ async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
         async def has_started() -> bool:
             return await last_seq(admin) > seq_before
 
-        await eventually(has_started)
+        await until(has_started)
         writer.transport.abort()
         cluster.resume(1)
 
         async def is_committed() -> bool:
             return (await http_get(admin, "/get?key=k")).json["value"] == "after"
 
-        await eventually(is_committed)
+        await until(is_committed)
         assert await cluster.terminate_all() == [0, 0]
     log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_bytes().splitlines()
     entries = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]

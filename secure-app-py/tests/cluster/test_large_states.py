@@ -19,10 +19,10 @@ from secure_store.client import SecureClient, Trust
 from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.storage.database import Database
 from secure_store.vault.terraform import MAX_STATE_BYTES
-from store_support.cluster import DEADLINE_S, eventually, make_pair, run_command
+from store_support.cluster import DEADLINE_S, make_pair, run_command
 from store_support.hashicorp import http_backend_variables, needs_terraform, run_terraform
 from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
-from testkit.cluster import Reply
+from testkit.cluster import Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -146,7 +146,7 @@ def test_quarantine_prints_a_lost_large_state(store: Store) -> None:
             reply = await client.post("/admin/promote", {"force": True})
         return isinstance(reply, Reply) and reply.status == 200
 
-    asyncio.run(eventually(is_promoted))
+    asyncio.run(until(is_promoted))
     cluster.start(0)
     asyncio.run(cluster.wait_linked(1))
     [line] = run_command(cluster.root, "quarantine", "--id=nodeA").stdout.splitlines()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from store_support.cluster import DEADLINE_S, eventually, http_request, run_command
+from store_support.cluster import DEADLINE_S, http_request, run_command
 from store_support.hashicorp import VAULT, needs_vault, running_program
 from store_support.initialized_pair import InitializedPair, initialized_pair
 from testkit.cluster import Reply, until
@@ -52,7 +52,7 @@ async def send(pair: InitializedPair, method: str, path: str, body: Any = None) 
             replies.append(await http_request(client, method, path, body))
         return replies[-1].status == 200
 
-    await eventually(has_succeeded)
+    await until(has_succeeded)
     return replies[-1].json
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from store_support.cluster import eventually, make_pair, run_command, set_value
-from testkit.cluster import HttpClient, Reply
+from store_support.cluster import make_pair, run_command, set_value
+from testkit.cluster import HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -79,7 +79,7 @@ async def test_certificates_are_renewed_without_restart(tmp_path: Path) -> None:
             async def is_presented() -> bool:
                 return await asyncio.to_thread(fetch_certificate, host, port) == der(path)
 
-            await eventually(is_presented)
+            await until(is_presented)
 
         await wait_for_certificate(tmp_path / "a.crt")
         valid_certificate = installed_paths["a.crt"].read_bytes()

@@ -16,7 +16,6 @@ import pytest
 from store_support.cluster import (
     ADMIN,
     USER,
-    eventually,
     http_get,
     http_request,
     json_body,
@@ -25,7 +24,7 @@ from store_support.cluster import (
     running_pair,
     set_value,
 )
-from testkit.cluster import Cluster, HttpClient, Reply
+from testkit.cluster import Cluster, HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -101,7 +100,7 @@ async def test_children_expire_with_parent_on_both_nodes(cluster, admin) -> None
             async def is_rejected(client: HttpClient = client) -> bool:
                 return (await http_get(client, "/list")).status == 401
 
-            await eventually(is_rejected)
+            await until(is_rejected)
 
 
 async def test_use_limit_is_exact_under_concurrency(cluster: Cluster, admin: HttpClient) -> None:
@@ -123,7 +122,7 @@ async def test_use_limit_is_exact_under_concurrency(cluster: Cluster, admin: Htt
         assert len(actions) <= 3
         return actions == ["list_keys"] * 3
 
-    await eventually(all_uses_are_audited)
+    await until(all_uses_are_audited)
     limited = await create_token(admin, roles=["admin"], uses=5)
     async with cluster.client(0, headers=bearer(limited["token"])) as client:
         rejected = await http_request(client, "POST", "/tokens", {"roles": ["user"]})
@@ -163,7 +162,7 @@ async def test_stream_ends_when_token_is_revoked_or_expires(
         async def all_open() -> bool:
             return len(opened) == len(streams)
 
-        await eventually(all_open)
+        await until(all_open)
         await http_request(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
 
 
@@ -286,7 +285,7 @@ async def test_policy_listing_and_dry_run(cluster, admin) -> None:
             entry["action"] == "put_policy" and entry["key"] == "policy trial" for entry in entries
         )
 
-    await eventually(is_audited)
+    await until(is_audited)
 
 
 async def test_revocation_without_replica_is_marked_degraded(tmp_path: Path) -> None:
@@ -304,4 +303,4 @@ async def test_revocation_without_replica_is_marked_degraded(tmp_path: Path) -> 
             async def is_rejected() -> bool:
                 return (await http_get(replica, "/list")).status == 401
 
-            await eventually(is_rejected)
+            await until(is_rejected)

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import hvac
 import pytest
 
-from store_support.cluster import DEADLINE_S
 from store_support.hashicorp import (
     VAULT,
     needs_terraform,
@@ -25,6 +24,7 @@ from store_support.hashicorp import (
     running_program,
 )
 from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
+from testkit.cluster import until_blocking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -107,11 +107,7 @@ def vault_variables(store: Store) -> dict[str, str]:
     return {"VAULT_ADDR": store.cluster.url(0), "VAULT_CACERT": str(store.certificate)}
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 3 * DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.1)
+wait_until = partial(until_blocking, timeout_s=60, poll_s=0.1)
 
 
 def test_hvac_logs_in_renews_and_revokes_through_the_replica(store: Store) -> None:

@@ -9,15 +9,14 @@ import os
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, chdir, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from secure_store.cli import script
-from testkit.cluster import Cluster, HttpClient, NodeView, Reply
+from testkit.cluster import Cluster, HttpClient, NodeView, Reply, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
@@ -47,7 +46,7 @@ class Pair(Cluster):
 
     async def wait_linked(self, index: int = 0) -> None:
         """Wait until the node at `index` reports a working link."""
-        await eventually(lambda: self._link_is(index, "live", "following"))
+        await until(lambda: self._link_is(index, "live", "following"))
 
     async def wait_unlinked(self, index: int = 0) -> None:
         """Wait until a node has noticed that its peer is gone.
@@ -55,7 +54,7 @@ class Pair(Cluster):
         Until then, the node accepts writes and tries to replicate them, so a client gets an unknown
         outcome instead of a definite rejection.
         """
-        await eventually(lambda: self._link_is(index, "down"))
+        await until(lambda: self._link_is(index, "down"))
 
     async def _link_is(self, index: int, *expected_states: str) -> bool:
         return await self.link_state(index) in expected_states
@@ -157,14 +156,6 @@ async def open_stream(
             yield reader
     finally:
         writer.close()
-
-
-async def eventually(predicate: Callable[[], Awaitable[bool]]) -> None:
-    """Poll until `predicate` returns true, or fail after `DEADLINE_S`."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not await predicate():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        await asyncio.sleep(0.02)
 
 
 def run_command(root: Path, *args: str, **environment: str) -> subprocess.CompletedProcess[str]:

@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from store_support.cluster import eventually, run_command
-from testkit.cluster import HttpClient, NodeProcess, Reply, Reservation
+from store_support.cluster import run_command
+from testkit.cluster import HttpClient, NodeProcess, Reply, Reservation, until
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class InitializedPair:
                     names_by_role[reply.json["role"]] = name
             return names_by_role.keys() == {"primary", "replica"}
 
-        await eventually(is_ready)
+        await until(is_ready)
         return names_by_role["primary"], names_by_role["replica"]
 
 

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from store_support.cluster import ADMIN, DEADLINE_S, MAIN, eventually
-from testkit.cluster import Cluster, NodeView, Reply
+from store_support.cluster import ADMIN, DEADLINE_S, MAIN
+from testkit.cluster import Cluster, NodeView, Reply, until
 
 WITNESS = 2  # The witness's index in the cluster. The nodes are 0 and 1.
 
@@ -37,7 +37,7 @@ class WitnessedPair(Cluster):
                 status["witness"]["failover_ready"] for status in statuses
             )
 
-        await eventually(is_ready)
+        await until(is_ready)
         return roles.index("primary")
 
     async def wait_write(self, index: int, key: str, value: Any) -> None:
@@ -48,7 +48,7 @@ class WitnessedPair(Cluster):
                 reply = await client.post("/set", {"key": key, "value": value}, timeout_s=3)
             return isinstance(reply, Reply) and reply.status == 200
 
-        await eventually(is_acknowledged)
+        await until(is_acknowledged)
 
 
 def make_witnessed_pair(root: Path, *flags: str, namespaces: bool = False) -> WitnessedPair:

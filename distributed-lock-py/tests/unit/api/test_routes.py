@@ -26,6 +26,7 @@ from lock_manager.node.pending import PendingRequest
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
+from testkit.cluster import waiting
 
 PLAIN_HEADERS = b"Host: x\r\nX-Request-Id: r-1\r\n"
 # The server's fast path handles only common headers, so it passes this request to aiohttp.
@@ -362,7 +363,4 @@ def test_long_lists_are_encoded_in_small_chunks() -> None:
         assert max(len(chunk) for chunk in chunks) < 200 * listing.ROWS_PER_CHUNK
 
 
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.002)
+until = partial(waiting.until, poll_s=0.002)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -43,6 +43,7 @@ from lock_manager.node.directory import NodeDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreFailedError
 from lock_manager.vendor.nodekit.http.events import EventHub
+from testkit.cluster import until
 
 OWNER = Owner("node1", 1, "127.0.0.1:7000", "127.0.0.1:8000")
 
@@ -96,14 +97,6 @@ class SingleNode:
 
     async def wait_until_ready(self) -> None:
         await until(lambda: self.node.monitor.not_ready_reason() is None)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while True:
-            if condition():
-                return
-            await asyncio.sleep(0.01)
 
 
 async def execute(node: LockNode, command: Command) -> Reply:

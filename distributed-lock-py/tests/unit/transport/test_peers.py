@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -17,6 +17,7 @@ from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
+from testkit.cluster import waiting
 
 
 def append_entries(sender: int, to: int, index: int = 1) -> AppendEntries:
@@ -26,10 +27,7 @@ def append_entries(sender: int, to: int, index: int = 1) -> AppendEntries:
     )
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - several events can satisfy it
-            await asyncio.sleep(0.002)
+until = partial(waiting.until, poll_s=0.002)
 
 
 class Endpoint:

@@ -87,7 +87,8 @@ def test_deferred_deliveries_have_separate_deadlines() -> None:
         node, clients = connect_clients(2)
         for client in clients:
             client.submit({"op": "subscribe", "cid": "s", "queue": "ready", "credit": 2})
-        await until(lambda: all(client.deliveries == 2 for client in clients))
+        async with asyncio.timeout(20):  # `until` limits only real time.
+            await until(lambda: all(client.deliveries == 2 for client in clients))
         for client in clients:
             client.submit(
                 ack(WAITING_PARTITION, 1), {"op": "credit", "subscription": "s", "credit": 1}

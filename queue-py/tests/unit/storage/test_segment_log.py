@@ -24,6 +24,7 @@ from message_queue.storage.segments import (
     segment_of,
     segment_path,
 )
+from testkit.cluster import until
 
 
 class Harness:
@@ -46,9 +47,7 @@ class Harness:
         )
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(10):
-            while not condition():  # noqa: ASYNC110 - There is no event to wait for.
-                await asyncio.sleep(0.005)
+        await until(condition, timeout_s=10, poll_s=0.005)
 
     def use_thread(self, threaded: bool) -> None:
         """Force writes onto the writer thread or the event loop, whatever the disk's real speed."""

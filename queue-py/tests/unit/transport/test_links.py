@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import aiohttp
 import pytest
@@ -18,7 +19,7 @@ from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.peers import connections
-from testkit.cluster import free_port
+from testkit.cluster import free_port, waiting
 
 
 class Endpoint:
@@ -98,10 +99,7 @@ async def running_pair(**overrides: object) -> AsyncIterator[tuple[Endpoint, End
             await endpoint.stop()
 
 
-async def wait_until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - There is no event to wait for.
-            await asyncio.sleep(0.005)
+wait_until = partial(waiting.until, poll_s=0.005)
 
 
 async def test_messages_arrive_in_order_with_incarnation() -> None:

@@ -39,6 +39,7 @@ from secure_store.storage.reencryption import ReencryptionJob
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.storage.writer import Writer
 from store_support.database import MASTER, make_database, make_records
+from testkit.cluster import until
 
 
 class WriterHarness:
@@ -79,10 +80,8 @@ class WriterHarness:
         self.writer.persist([AppendLog(self.last_op_number, records)], is_busy=is_busy)
         return records
 
-    async def wait_until(self, predicate: Callable[[], bool]) -> None:
-        async with asyncio.timeout(30):
-            while not predicate():  # noqa: ASYNC110 - nothing to await
-                await asyncio.sleep(0.005)
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        await until(condition, timeout_s=30, poll_s=0.005)
 
     def committed_ops(self) -> list[int]:
         return [number for number, _ in self.reports if number]
