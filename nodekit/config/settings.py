@@ -1,7 +1,7 @@
 """Declarative node configuration.
 
-A dataclass defines the flags, the environment variables, the `--help` text and the table in the
-manual. Each field has a parser and a help text:
+A dataclass defines the flags, the environment variables and the `--help` text. Each field has a
+parser and a help text:
 
     @dataclass(frozen=True, kw_only=True)
     class Config(NodeConfig):
@@ -67,10 +67,10 @@ def setting(
 
     Args:
         parse: Converts the text to a value, or raises `ValueError` with the expected format.
-        help: The description for `--help` and the manual.
+        help: The description for `--help`.
         default: The default value. A setting without a default is required.
         classroom_default: The default value with `--classroom`, the slow mode for teaching.
-        default_text: Text to show instead of the default value in `--help` and the manual.
+        default_text: Text to show instead of the default value in `--help`.
         flag: The name of the flag, if it differs from the name of the field.
         aliases: Other names of the flag. Each also has its environment variable.
         bare_value: The text to parse if the flag has no value. By default, a value is required.
@@ -237,7 +237,7 @@ def _format_default(default: str) -> str:
 
 
 def settings_table(config_class: type) -> str:
-    """Format the settings as a Markdown table. A test compares it with `docs/operating.md`."""
+    """Format the settings as a Markdown table."""
     rows = [
         f"| `--{name}` | {default} | {help_text} |"
         for name, default, help_text in _help_rows(config_class)
