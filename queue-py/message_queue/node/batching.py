@@ -32,7 +32,9 @@ MAX_WAVE_WAIT_S: Final = 0.01
 GATHERED_CLIENTS: Final = range(3, 16)
 """The numbers of clients in a held wave for which its successor waits for their next operations.
 
-Fewer clients do not load the node, and a larger wave already shares its fixed costs well.
+Fewer clients do not load the node, and a larger wave already shares its fixed costs well. A stream
+counts as one client, because its requests arrive together. Delaying forwarded requests in the same
+way would save frames, but no CPU time.
 """
 MAX_GATHER_S: Final = 0.003
 """The limit on that wait. It also never exceeds the time that the previous wave took to commit."""

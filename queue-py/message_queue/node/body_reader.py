@@ -34,7 +34,10 @@ from message_queue.storage.store import Store
 log = logging.getLogger(__name__)
 
 READ_AHEAD_MESSAGES = 8192
-"""Maximum number of a queue's message bodies to load from disk before they are delivered."""
+"""Maximum number of a queue's message bodies to load from disk before they are delivered.
+
+Faster consumers wait for the read-ahead, so that deliveries need only one fast path.
+"""
 READ_AHEAD_BYTES = 4 << 20
 FETCH_BATCH_SIZE = 1024
 """Maximum number of messages in one fetch, which blocks the event loop for a few milliseconds."""

@@ -4,7 +4,11 @@ A commit needs only a majority. A follower that the last commit did not need is 
 `core/replication/leader.py`). While commits succeed without it, its appends wait here. It then
 receives many batches in one frame, syncs once for all of them, and handles each partition once.
 
-To the replication protocol, this looks like a slow link.
+To the replication protocol, this looks like a slow link. It resembles the thrifty mode of EPaxos
+(Moraru et al. 2013).
+
+A node has the same spare followers for all partitions that can commit without them. Their appends
+have a buffer of their own, because forwarded requests would otherwise flush them early.
 """
 
 from __future__ import annotations
@@ -25,7 +29,11 @@ from message_queue.core.messages import (
 )
 
 CHECK_INTERVAL_S: Final = 0.01
-"""An append that stays uncommitted for a whole interval is sent, because it may need the spare."""
+"""An append that stays uncommitted for a whole interval is sent, because it may need the spare.
+
+If the other follower stalls, one commit thus waits for one or two intervals, and the followers then
+swap roles. A follower that is slower by less than that usually keeps its role until a pause.
+"""
 MAX_CHECKS: Final = 5
 """No append is delayed for more than this many intervals."""
 MAX_DELAYED_BYTES: Final = 256 * 1024

@@ -75,8 +75,8 @@ MAX_INLINE_WRITE_BYTES = 256 * 1024
 SLOW_SYNC_S = 0.0007
 """The duration above which a sync counts as slow.
 
-The event loop writes and syncs small batches itself, because handing them to a thread costs more
-(see DESIGN.md). It switches to the thread if most syncs are slow. The mean duration is not used,
+The event loop writes and syncs small batches itself, because handing them to a thread costs more.
+It switches to the thread if most syncs are slow. The mean duration is not used,
 because it would also rise when the CPUs are merely busy.
 """
 MAX_SLOW_SYNC_FRACTION = 0.75

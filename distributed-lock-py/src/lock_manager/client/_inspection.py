@@ -5,8 +5,17 @@ one thread and in one context. Only the call stack shows these boundaries. This 
 inspection of the application, and a lock with `owner=` does not use it.
 
 Jobs are recognized by the identity of frames and by the names in code objects. Garbage is collected
-only while a suspended generator has a hold. Bytecode is read then too, and if a loop uses a lock
-that a function has left held in an earlier iteration. No frame is ever modified.
+only while a suspended generator has a hold. No frame is ever modified. These are the rules:
+
+* The innermost call that is still running since the grant decides. It shares the hold if it calls
+  the acquiring function by name, or has moved on to another place. Otherwise it is a pool's loop. A
+  scheduler that runs its jobs from several places counts as one caller.
+* Only bytecode distinguishes `take()` from `jobs.pop()()` in a function that also mentions `take`.
+  It is read when such a loop uses a lock that an earlier iteration has left held.
+* A reference to its frame identifies a call, because addresses are reused and tracers own
+  `f_trace`. Frames that have returned are dropped after the next renewal.
+* A suspended generator shares its hold only through `with`, `yield from` or the body of a loop. The
+  body is the code that runs while the iterator is on the value stack. This also reads bytecode.
 """
 
 from __future__ import annotations

@@ -31,7 +31,8 @@ from lock_manager.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
 
 # A checkpoint lets SQLite overwrite the WAL from the start. While the WAL is still growing, each
 # sync also needs a file system journal commit and takes twice as long, so this limit is small. It
-# is not smaller because a checkpoint costs two extra syncs.
+# is not smaller because a checkpoint costs two extra syncs. After the first checkpoint, each
+# interval is random, from half of the limit up, so that the nodes do not checkpoint together.
 CHECKPOINT_AFTER_BYTES = 4 << 20
 WAL_CAPACITY_DIVISOR = 32  # On a small disk, the limit is this fraction of its capacity instead.
 PAGE_BYTES = 4096

@@ -6,10 +6,9 @@ runs.
 
 Either the event loop or a writer thread commits, but never both at once. The thread handles
 everything that may be slow: snapshots, checkpoints, scans, and all writes to a slow disk. A small
-write to a fast disk takes 0.2 ms, which is less than a round trip to the thread (see "Committing on
-the event loop" in DESIGN.md), so the event loop commits it inline. It does so in the iteration
-after the write was submitted. By then, the entries have been sent to the followers, whose disks
-work in parallel.
+write to a fast disk takes 0.2 ms, which is less than a round trip to the thread, so the event loop
+commits it inline. It does so in the iteration after the write was submitted. By then, the entries
+have been sent to the followers, whose disks work in parallel.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Consistent hashing from queues to partitions and from partitions to nodes.
 
 The ring follows Karger et al. 1997. The fixed partitions and preference lists come from Dynamo
-(DeCandia et al. 2007, §6.2).
+(DeCandia et al. 2007, §6.2). With v virtual nodes per node, the nodes' shares of the ring deviate
+by about 1/√v, which is 9% for the default of 128.
 
 All hashing uses BLAKE2b, so every node, release and platform computes the same ring. Nodes are
 identified by their position in the member list instead of their address, so a node keeps its

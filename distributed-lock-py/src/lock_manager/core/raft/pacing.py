@@ -2,7 +2,8 @@
 
 A commit needs only the leader and the fastest followers, which form a majority. The other voters
 are *spare*. A spare follower receives entries at most once per `spare_interval_ms`, so it writes
-several entries with one fsync and sends one acknowledgment for them.
+several entries with one fsync and sends one acknowledgment for them. With three nodes and a single
+client, this saves almost a third of the fsyncs and messages.
 
 Pacing only delays messages, so it cannot affect safety. If the commit index stalls for
 `commit_stall_ms`, all followers receive the entries. A spare follower that then acknowledges first
