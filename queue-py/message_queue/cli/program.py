@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
-from pathlib import Path
 from typing import Any, TypeVar, get_args
 from urllib.parse import quote
 
@@ -21,7 +20,7 @@ from message_queue.client import (
     Untrusted,
     WrongService,
 )
-from message_queue.vendor.nodekit.cli import commands, dev_cluster, token_commands
+from message_queue.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.deployment import init_command
@@ -32,24 +31,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 POLL_INTERVAL_S = 0.2
 
 
-def _dev_cluster_nodes(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
-    addresses = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
-    names = [f"node{'ABCDEFG'[index]}" for index in range(count)]
-    return [
-        dev_cluster.NodeSpec(
-            name,
-            (port + index,),
-            (
-                f"--id={name}",
-                f"--addr={addresses[index]}",
-                f"--peers={','.join(addresses)}",
-                f"--dataDir={directory / name}",
-            ),
-        )
-        for index, name in enumerate(names)
-    ]
-
-
 def _find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
     options = click.get_current_context().params
     return find_quorums(call(options["url"], options["token"], "GET", "/ring"), statuses)
@@ -58,7 +39,7 @@ def _find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
 main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="message_queue",
-        plan=_dev_cluster_nodes,
+        plan=layouts.plan_queue,
         example_command="message-queue send jobs hello && message-queue receive jobs",
     ),
     "A replicated, durable message queue.",

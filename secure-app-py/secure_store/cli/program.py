@@ -11,25 +11,11 @@ from secure_store.cli import dev_credentials, remote
 from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
 from secure_store.config import DEFAULT_CERT, ConfigError
-from secure_store.vendor.nodekit.cli import commands, dev_cluster, terminal
+from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal
 
 T = TypeVar("T")
 
 DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public, and accepted only on loopback
-
-
-def _plan_nodes(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
-    nodes = []
-    for index, name in enumerate(("nodeA", "nodeB")[:count]):
-        flags = [
-            f"--id={name}",
-            f"--addr={dev_cluster.HOST}:{port + index}",
-            f"--data_dir={directory / name}",
-        ]
-        if index == 0 and count == 2:
-            flags.append(f"--replica=https://{dev_cluster.HOST}:{port + 1}")
-        nodes.append(dev_cluster.NodeSpec(name, (port + index,), tuple(flags)))
-    return nodes
 
 
 def _client_environment(directory: Path) -> dict[str, str]:
@@ -39,7 +25,7 @@ def _client_environment(directory: Path) -> dict[str, str]:
 main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="secure_store",
-        plan=_plan_nodes,
+        plan=layouts.plan_store,
         example_command="secure-store set a/password 's3cret' && secure-store get a/password",
         count=2,
         count_range=(1, 2),

@@ -11,7 +11,7 @@ import click
 
 from lock_manager.cli.quorums import find_quorums
 from lock_manager.client import LockClient, LockError, Misconfigured, Unavailable
-from lock_manager.vendor.nodekit.cli import commands, dev_cluster, token_commands
+from lock_manager.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
 from lock_manager.vendor.nodekit.client import admin_client
 from lock_manager.vendor.nodekit.client.credentials import Token
 from lock_manager.vendor.nodekit.deployment import init_command
@@ -21,25 +21,9 @@ MAX_DURATION_S = 365 * 86_400
 _SECONDS_PER_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
-def _plan_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+def _plan_cluster(port: int, count: int, directory: Path) -> list[layouts.NodeSpec]:
     """Return the specs of a local development cluster whose HTTP ports start at `port`."""
-    http_addrs = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
-    raft_addrs = [f"{dev_cluster.HOST}:{port + RAFT_PORT_OFFSET + index}" for index in range(count)]
-    return [
-        dev_cluster.NodeSpec(
-            f"node{index + 1}",
-            (port + index, port + RAFT_PORT_OFFSET + index),
-            (
-                f"--id=node{index + 1}",
-                f"--raft_addr={raft_addrs[index]}",
-                f"--http_addr={http_addrs[index]}",
-                f"--peers={','.join(raft_addrs)}",
-                f"--peer_http_addrs={','.join(http_addrs)}",
-                f"--data_dir={directory / f'node{index + 1}'}",
-            ),
-        )
-        for index in range(count)
-    ]
+    return layouts.plan_lock(port, count, directory, port + RAFT_PORT_OFFSET)
 
 
 main = commands.create_program(
