@@ -236,15 +236,6 @@ def _format_default(default: str) -> str:
     return f"Default: {default}." if default else ""
 
 
-def settings_table(config_class: type) -> str:
-    """Format the settings as a Markdown table."""
-    rows = [
-        f"| `--{name}` | {default} | {help_text} |"
-        for name, default, help_text in _help_rows(config_class)
-    ]
-    return "\n".join(["| Flag | Default | Description |", "| --- | --- | --- |", *rows])
-
-
 def _help_rows(config_class: type) -> list[tuple[str, str, str]]:
     """Return the flag name, the default value as text, and the help text of each setting."""
     rows = []

@@ -149,13 +149,12 @@ def test_certificate_and_key_are_required_together(tmp_path: Path) -> None:
             load(f"--tls_{flag_suffix}={pem}")
 
 
-def test_help_and_table_list_every_flag() -> None:
+def test_help_lists_every_flag() -> None:
     with pytest.raises(HelpRequested) as caught:
         settings.load(Config, ["--help"], {}, "CACHE", "A cache.")
-    help_text, manual = str(caught.value), settings.settings_table(Config)
+    help_text = str(caught.value)
     assert help_text.startswith("A cache.")
     for flag in ("id", "data_dir", "cluster_secret_file", "capacity", "addr", "insecure"):
         assert f"  --{flag}\n" in help_text
-        assert f"| `--{flag}` |" in manual
-    assert "| `--capacity` | 1024 | Maximum number of lines. |" in manual
-    assert "| `--data_dir` | data/<id> |" in manual
+    assert "Maximum number of lines. Default: 1024." in help_text
+    assert "Default: data/<id>." in " ".join(help_text.split())

@@ -22,7 +22,7 @@ from secure_store.cli.doctor import doctor_command
 from secure_store.cli.main import main
 from secure_store.config import Config
 from secure_store.transport.tls import make_certificate
-from secure_store.vendor.nodekit.config.settings import settings_table
+from secure_store.vendor.nodekit.config.settings import HelpRequested, load
 from secure_store.vendor.nodekit.system import process
 from testkit.cluster import Reservation
 
@@ -184,5 +184,7 @@ def test_help_imports_no_admin_command() -> None:
 
 
 def test_doctor_accepts_every_flag_of_a_node() -> None:
-    flags = set(re.findall(r"--\w+", settings_table(Config)))
+    with pytest.raises(HelpRequested) as caught:
+        load(Config, ["--help"], {}, "SECURE", "")
+    flags = set(re.findall(r"--\w+", str(caught.value)))
     assert flags <= {flag for option in doctor_command.params for flag in option.opts}
