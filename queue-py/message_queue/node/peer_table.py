@@ -9,7 +9,7 @@ from message_queue.config import Config
 from message_queue.core.placement.membership import nodes
 from message_queue.node.bootstrap import RingAssignment
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
 
 
 class PeerTable:

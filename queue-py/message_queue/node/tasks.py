@@ -7,7 +7,7 @@ import logging
 from collections.abc import Coroutine
 from typing import Any
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
 
 
 class BackgroundTasks:
