@@ -64,6 +64,7 @@ class Forwarder:
                     data=_slices(body) if len(body) > SLICE_BYTES else body,
                     allow_redirects=False,
                     ssl=self._tls.anonymous,
+                    middlewares=() if method == "GET" else (_send_once,),
                 ) as response:
                     yield response
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
@@ -83,6 +84,22 @@ class Forwarder:
         """Close the HTTP session."""
         if self._session is not None:
             await self._session.close()
+
+
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Keep aiohttp from repeating a PUT or a DELETE after a disconnect.
+
+    The primary may have committed the write, and each PUT of the Vault API adds a version. If the
+    primary has crashed, the second attempt's refused connection would look like a definite failure.
+    """
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError):
+        raise _unreachable_error(definite=False) from None
 
 
 async def _slices(body: bytes) -> AsyncIterator[bytes]:

@@ -1,4 +1,4 @@
-"""Tests of how long a replica waits for the primary's response to a forwarded request."""
+"""Tests of the replica's HTTP client when the primary is slow or unreachable."""
 
 from __future__ import annotations
 
@@ -46,3 +46,27 @@ async def test_peer_is_unreachable_during_shutdown() -> None:
         assert await proxy.get("/status", "") is None
         with pytest.raises(ApiError, match="Primary is not reached"):
             await forwarder.request("GET", "/status", {}, b"").__aenter__()
+
+
+@pytest.mark.parametrize(("method", "has_crashed"), [("PUT", False), ("DELETE", True)])
+async def test_write_is_not_repeated_after_disconnect(method: str, has_crashed: bool) -> None:
+    writes = []
+
+    async def drop_response_to_write(request: web.BaseRequest) -> web.Response:
+        if request.method == method:
+            writes.append(await request.read())
+            if has_crashed:
+                primary.close()
+            request.transport.abort()
+        return web.Response()
+
+    loop = asyncio.get_running_loop()
+    async with await loop.create_server(web.Server(drop_response_to_write), "127.0.0.1") as primary:
+        url = f"http://127.0.0.1:{primary.sockets[0].getsockname()[1]}"
+        forwarder = Forwarder(SimpleNamespace(anonymous=True), lambda: url)
+        async with forwarder.request("GET", "/list", {}, b""):
+            pass  # The write reuses this connection.
+        with pytest.raises(ApiError) as raised:
+            await forwarder.request(method, "/v1/secret/data/k", {}, b"{}").__aenter__()
+        await forwarder.stop()
+    assert (writes, raised.value.details["definite"]) == ([b"{}"], False)
