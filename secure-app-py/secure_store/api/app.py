@@ -181,6 +181,8 @@ class SecureApi(Api):
             try:
                 await access.wait_for_audit(context, durable, result.status)
             except ApiError as e:
+                if _may_have_unknown_outcome(result):
+                    e.details["definite"] = False
                 result = e
         self._send(request, context, result, started_ns)
 
@@ -308,6 +310,12 @@ class SecureApi(Api):
             if not forwarding.should_forward(route, context, error):
                 raise error from None
         return await forwarding.forward_stream(context, request)
+
+
+def _may_have_unknown_outcome(result: Response | ApiError) -> bool:
+    if isinstance(result, ApiError):
+        return result.details.get("definite") is False
+    return result.status == 503  # The primary's response to a forwarded request is not parsed.
 
 
 async def _handle_limited_token(route: Route, context: RequestContext) -> Response:

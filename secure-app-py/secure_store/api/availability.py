@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from secure_store.api import access
 from secure_store.api.error_mapping import RETRY_HEADERS
-from secure_store.api.forwarding import is_always_forwarded
+from secure_store.api.forwarding import NODE_SPECIFIC_PATHS, is_always_forwarded
 from secure_store.api.openapi import Route
 from secure_store.api.request import RequestContext
 from secure_store.api.service import Availability
@@ -16,22 +16,7 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.health import not_ready
 
 # These routes describe or administer the node itself, so they work without current data.
-_NODE_PATHS = frozenset(
-    [
-        "/admin/promote",
-        "/admin/rotate",
-        "/audit",
-        "/audit/anchors",
-        "/events",
-        "/metrics",
-        "/openapi.json",
-        "/peer/stream",
-        "/replication",
-        "/status",
-        "/v1/sys/leader",
-        "/whoami",
-    ]
-)
+_NODE_PATHS = NODE_SPECIFIC_PATHS | {"/openapi.json", "/v1/sys/leader", "/whoami"}
 
 
 def admit(route: Route, context: RequestContext) -> None:

@@ -6,9 +6,11 @@ import asyncio
 import base64
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from secure_store.api import access
 from store_support.simulated_host import Host
 from store_support.simulated_pair import ADMIN_TOKEN, FROM_PRIMARY, SimulatedPair, simulated
 
@@ -92,3 +94,58 @@ async def test_terraform_keeps_its_address_after_promotion(pair: SimulatedPair) 
     assert (await terraform("POST", "/terraform/a?ID=1", state)).status == 200
     assert (await terraform("GET", "/terraform/a")).json == state
     assert (await terraform("UNLOCK", "/terraform/a", {"ID": "1"})).status == 200
+
+
+async def start_behind_nat(pair: SimulatedPair) -> None:
+    for node in pair.nodes:
+        node.flags["behind_nat"] = "yes"
+    await pair.start()
+
+
+async def create_token(pair: SimulatedPair, role: str, **fields: object) -> str:
+    reply = await pair.request(pair.b, "POST", "/tokens", {"roles": [role], **fields})
+    return reply.json["token"]
+
+
+@simulated(is_started=False)
+async def test_token_has_same_rights_at_both_nodes(pair: SimulatedPair) -> None:
+    await start_behind_nat(pair)
+    rules = [{"pattern": "own/*", "verbs": ["write"]}, {"pattern": "shared/*", "verbs": ["read"]}]
+    assert (await pair.request(pair.b, "PUT", "/policies/shop", {"rules": rules})).status == 200
+    token = await create_token(pair, "shop", name="checkout")
+    await pair.set(pair.b, "shared/k", 1)
+    for node in pair.nodes:
+        # Another client at the same address exceeds the limit on invalid tokens.
+        while (status := (await pair.request(node, "GET", "/list", token="typo")).status) == 401:
+            pass
+        assert status == 429
+        request = partial(pair.request, node, headers=FROM_PRIMARY, token=token)
+        for key, statuses in (("own/k", (200, 403)), ("shared/k", (403, 200))):
+            write = await request("POST", "/set", {"key": key, "value": 2})
+            read = await request("GET", f"/get?key={key}")
+            assert (write.status, read.status) == statuses
+            await asyncio.sleep(0.11)  # Every entry is written within 0.1 s.
+            for reply in (write, read):
+                deciding_node = pair.a if reply.status == 200 else node
+                entry = find_entry(pair, deciding_node, reply.headers["X-Request-Id"])
+                assert (entry["name"], entry["key"]) == ("checkout", key)
+
+
+@simulated(is_started=False)
+async def test_use_limit_does_not_change_target_of_request(pair: SimulatedPair) -> None:
+    await start_behind_nat(pair)
+    request = partial(pair.request, pair.b, token=await create_token(pair, "admin", uses=9))
+    assert (await request("POST", "/admin/rotate", {})).status == 421
+    assert (await request("GET", "/status")).status == 421
+    assert (await request("GET", "/whoami")).status == 200
+    headers = {"User-Agent": "Go-http-client/1.1"}
+    mount = await request("GET", "/v1/sys/internal/ui/mounts/shop/prod", headers=headers)
+    assert mount.json["data"]["path"] == "shop/prod/"
+
+
+@simulated()
+async def test_audit_failure_keeps_outcome_unknown(pair: SimulatedPair) -> None:
+    pair.a.pause()
+    with mock.patch.object(access, "wait_for_audit", side_effect=access.audit_unavailable_error()):
+        reply = await pair.set(pair.b, "k", 1, FORWARD)
+    assert (reply.json["error"], reply.json["definite"]) == ("Audit log unavailable", False)
