@@ -1,4 +1,4 @@
-"""Certificate authorities, which are created with the commands of deploy/tls.md."""
+"""The `openssl` commands of deploy/tls.md, for a new authority or for the one from `init`."""
 
 from __future__ import annotations
 
