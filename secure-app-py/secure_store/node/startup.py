@@ -55,7 +55,7 @@ def check_files(config: Config) -> None:
     if (database_path.exists() or has_had_data or has_audit_log) and not keyring_path.exists():
         raise ConfigError(
             f"keyring missing: restore {keyring_path}, which contains the keys for "
-            f"{database_path}, or see docs/data-directories.md"
+            f"{database_path}, or see secure-app-py/docs/operating.md"
         )
     if (
         keyring_path.exists()

@@ -84,5 +84,5 @@ def explaining_full_disk(data_dir: Path) -> Iterator[None]:
         cause = f"{free_bytes >> 10} KiB free" if free_bytes < STARTUP_BYTES else "check the quota"
         raise ConfigError(
             f"{str(e).removesuffix('.')}. The disk of {data_dir} is full ({cause}): free at least "
-            f"{STARTUP_BYTES >> 20} MiB outside that directory, or see docs/data-directories.md"
+            f"{STARTUP_BYTES >> 20} MiB outside that directory, or see docs/disks.md"
         ) from None

@@ -62,7 +62,7 @@ NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
 _NONCE_POOL = struct.Struct(f"{NONCE_BYTES}s" * NONCE_POOL_SIZE)
 TAG_BYTES = 16
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
-_REMEDY = "put the correct file back, or see docs/data-directories.md"
+_REMEDY = "put the correct file back, or see secure-app-py/docs/operating.md"
 
 
 class _KeyringFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
