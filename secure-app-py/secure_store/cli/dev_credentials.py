@@ -86,7 +86,11 @@ def _read_hosts_variable() -> list[str]:
 
 
 def prepare(
-    secrets_dir: Path, client_dir: Path, nodes: Sequence[str], hosts: Sequence[str], token: str = ""
+    secrets_dir: Path,
+    client_dir: Path,
+    nodes: Sequence[str],
+    hosts: Sequence[str],
+    token: str | None = None,
 ) -> str:
     """Create a master key for each node, a certificate for `hosts` and an admin token.
 
