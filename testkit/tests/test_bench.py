@@ -100,7 +100,7 @@ def test_workloads_have_distinct_names_and_rows():
     assert len({(workload.title, workload.peer) for workload in WORKLOADS}) == len(WORKLOADS)
 
 
-@pytest.mark.parametrize("flags", [[], ["--sync_delay_ms=2"], ["--sustained=0.7"]])
+@pytest.mark.parametrize("flags", [[], ["--sync_delay_ms=2"], ["--sustained=0.5"]])
 def test_speed_page_has_a_table_for_each_published_run(flags):
     assert select_table(parse_arguments([*flags, f"--update={ROOT / 'docs/speed.md'}"])).exists()
 
