@@ -25,6 +25,7 @@ from secure_store.transport.link import PEER_PATH, ReplicationLinks, resolve_pee
 from secure_store.transport.link_monitor import GRACE_PERIOD_S, LinkMonitor
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
+from secure_store.vendor.nodekit.deployment import certificates
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
@@ -266,8 +267,8 @@ def renewal_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     make_openssl_certificate(tmp_path, "ed", key="ed25519")
     openssl(f"pkey -in {tmp_path}/rsa.key -aes256 -passout pass:x -out {tmp_path}/encrypted.key")
     with monkeypatch.context() as patch:
-        next_year = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=365)
-        patch.setattr(tls, "_now", lambda: next_year)
+        # A negative tolerance makes the certificate valid from next year.
+        patch.setattr(certificates, "CLOCK_TOLERANCE", datetime.timedelta(days=-365))
         make_certificate(tmp_path / "early.crt", tmp_path / "early.key", ())
     return tmp_path
 
