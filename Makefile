@@ -130,8 +130,8 @@ story: ## Replay a scenario step by step: make story figure-8 [HTML=page.html]; 
 bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
 	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
 
-# A slow disk does not affect reads, so its table has only the workloads that write.
-SLOW_DISK_WORKLOADS := lock queue cache-set store-set store-vault-set
+# A slow disk does not affect reads, so its table has only workloads that write.
+SLOW_DISK_WORKLOADS := lock-1 lock-32 queue-cycle-1q store-set-1 store-set-32
 BENCH_PYTHON ?= .run/bench/bin/python
 UPDATE_FIGURES = $(BENCH_PYTHON) -m testkit.bench --update docs/speed.md
 
@@ -139,8 +139,9 @@ bench-environment:
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/bench $(REQUIREMENTS) testkit/bench/requirements.txt
 
 figures: $(if $(filter .run/bench/%,$(BENCH_PYTHON)),bench-environment) ## Measure the tables of docs/speed.md again, in about three hours.
-	$(UPDATE_FIGURES) $(ARGS)
-	$(UPDATE_FIGURES) --sync_delay_ms 2 $(ARGS) $(SLOW_DISK_WORKLOADS)
+	$(UPDATE_FIGURES) --seconds 2 $(ARGS)
+	$(BENCH_PYTHON) -m testkit.bench.chart
+	$(UPDATE_FIGURES) --seconds 2 --sync_delay_ms 2 $(ARGS) $(SLOW_DISK_WORKLOADS)
 	$(UPDATE_FIGURES) --sustained 0.5 --seconds 1800 $(ARGS)
 
 windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]

@@ -7,7 +7,7 @@ from array import array
 
 import pytest
 
-from testkit.bench import report, servers
+from testkit.bench import chart, report, servers
 from testkit.bench.__main__ import main, parse_arguments, select_table
 from testkit.bench._compat import translate_arguments
 from testkit.bench.load import Sample, Target, compare, percentile
@@ -98,6 +98,10 @@ def test_update_replaces_only_the_measured_row_and_keeps_the_order(tmp_path):
 def test_workloads_have_distinct_names_and_rows():
     assert all(select_workloads(workload.name) == [workload] for workload in WORKLOADS)
     assert len({(workload.title, workload.peer) for workload in WORKLOADS}) == len(WORKLOADS)
+
+
+def test_chart_shows_the_published_ratios():
+    assert chart.PICTURE.read_text("utf-8") == chart.draw(), "run python -m testkit.bench.chart"
 
 
 @pytest.mark.parametrize("flags", [[], ["--sync_delay_ms=2"], ["--sustained=0.5"]])
