@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from mesi_cache.core.cache.table import MesiState
+from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 # "off": Each key is stored once. "copying": Some keys are getting a new backup or home.
 # "in_sync": Every key has a running home and backup. "incomplete": A member that holds the only
@@ -153,6 +154,56 @@ class Backups(msgspec.Struct):
     state: ClusterState
     view: int
     copies: int
+
+
+class Status(msgspec.Struct):
+    """The state and the settings of this node.
+
+    Attributes:
+        id: The node's ID. Example: "nodeA"
+        url: The address at which peers reach the node. Example: "http://127.0.0.1:8000"
+        members: The URLs of the homes. Example: ["http://127.0.0.1:8000", "http://127.0.0.1:8001"]
+        list_version: The version of the member list. Example: 1
+        peers_connected: The URLs of the connected members. Example: ["http://127.0.0.1:8001"]
+        epoch: A number that increases with every restart and membership change. Example: 2204000000
+        lines: The number of cached lines. Example: 7
+        bytes: The total size of the cached values. Example: 420
+        capacity: The value of `--capacity`. Example: 1024
+        capacity_bytes: The value of `--capacity_bytes`. Example: 268435456
+        keys_in_directory: The number of keys whose copies this node tracks as a home. Example: 5
+        backups: The state of the backups.
+        store_bytes: The value of `--store_bytes`, or null for no limit. Example: null
+        lease_ms: The value of `--lease_ms`. Example: 2000
+        policy: The eviction policy. Example: "lru"
+        write_policy: When writes reach the store. Example: "back"
+        store_trouble: Why the backing store is unavailable, or null. Example: null
+        store_warnings: Conditions that weaken the store's durability. Example: []
+        ready: Whether `/readyz` succeeds.
+        version: The version of the software. Example: "0.4.0"
+        directory: The state of the data directory.
+    """
+
+    id: str
+    url: str
+    members: list[str]
+    list_version: int = msgspec.field(name="list")
+    peers_connected: list[str]
+    epoch: int
+    lines: int
+    bytes: int
+    capacity: int
+    capacity_bytes: int
+    keys_in_directory: int
+    backups: Backups
+    store_bytes: int | None
+    lease_ms: int
+    policy: str
+    write_policy: str
+    store_trouble: str | None
+    store_warnings: list[str]
+    ready: bool
+    version: str
+    directory: DirectoryStatus
 
 
 class MembersResponse(msgspec.Struct):

@@ -1,8 +1,11 @@
 """Response bodies that exist only for the OpenAPI document.
 
-A batch mixes the single-key bodies with errors, and `GET /lines` is encoded in pieces. The status
-and the metrics are dictionaries, which `CacheNode` also returns to applications. The contract tests
-compare these bodies with the schemas.
+The contract tests compare these schemas with the real bodies, which are built differently:
+
+* A batch reuses the single-key structs. `KeyResult` cannot produce the same JSON, because a read
+  starts with `key` and a write with `status`.
+* `GET /lines` is encoded in pieces, so that a long page does not block the event loop.
+* The metrics are a dictionary to which several parts of the node add their values.
 """
 
 from __future__ import annotations
@@ -11,8 +14,7 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache.api.cluster_responses import Backups, CachedLine
-from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
+from mesi_cache.api.cluster_responses import CachedLine
 
 
 class KeyResult(msgspec.Struct):
@@ -68,56 +70,6 @@ class LinesResponse(msgspec.Struct):
 
     lines: list[CachedLine]
     next: int = 0
-
-
-class Status(msgspec.Struct):
-    """The state and the settings of this node.
-
-    Attributes:
-        id: The node's ID. Example: "nodeA"
-        url: The address at which peers reach the node. Example: "http://127.0.0.1:8000"
-        members: The URLs of the homes. Example: ["http://127.0.0.1:8000", "http://127.0.0.1:8001"]
-        list_version: The version of the member list. Example: 1
-        peers_connected: The URLs of the connected members. Example: ["http://127.0.0.1:8001"]
-        epoch: A number that increases with every restart and membership change. Example: 2204000000
-        lines: The number of cached lines. Example: 7
-        bytes: The total size of the cached values. Example: 420
-        capacity: The value of `--capacity`. Example: 1024
-        capacity_bytes: The value of `--capacity_bytes`. Example: 268435456
-        keys_in_directory: The number of keys whose copies this node tracks as a home. Example: 5
-        backups: The state of the backups.
-        store_bytes: The value of `--store_bytes`, or null for no limit. Example: null
-        lease_ms: The value of `--lease_ms`. Example: 2000
-        policy: The eviction policy. Example: "lru"
-        write_policy: When writes reach the store. Example: "back"
-        store_trouble: Why the backing store is unavailable, or null. Example: null
-        store_warnings: Conditions that weaken the store's durability. Example: []
-        directory: The state of the data directory.
-        ready: Whether `/readyz` succeeds.
-        version: The version of the software. Example: "0.4.0"
-    """
-
-    id: str
-    url: str
-    members: list[str]
-    list_version: int = msgspec.field(name="list")
-    peers_connected: list[str]
-    epoch: int
-    lines: int
-    bytes: int
-    capacity: int
-    capacity_bytes: int
-    keys_in_directory: int
-    backups: Backups
-    store_bytes: int | None
-    lease_ms: int
-    policy: str
-    write_policy: str
-    store_trouble: str | None
-    store_warnings: list[str]
-    directory: DirectoryStatus
-    ready: bool
-    version: str
 
 
 class Percentiles(msgspec.Struct):

@@ -9,7 +9,7 @@ from itertools import islice
 import msgspec
 
 from mesi_cache import __version__, metrics
-from mesi_cache.api.cluster_responses import CachedLine, DirectoryResponse, Transaction
+from mesi_cache.api.cluster_responses import CachedLine, DirectoryResponse, Status, Transaction
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
@@ -27,6 +27,7 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks
+from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 REPLY_TIMEOUT_S = 2.0
 MAX_REPLY_TASKS = 1_000
@@ -101,34 +102,35 @@ class Diagnostics:
             **({} if usage is None else {"stored_bytes": usage.total_bytes}),
         }
 
-    def status(self, connected: frozenset[str], *, ready: bool) -> dict[str, object]:
+    def status(
+        self, connected: frozenset[str], directory: DirectoryStatus, *, ready: bool
+    ) -> Status:
         """Return the body of `GET /status`."""
         state = self._memory.members_file.state
         addresses = {**state.addresses, state.me: self._config.url}
-        return {
-            "id": self._config.node_id,
-            "url": self._config.url,
-            "members": sorted(
-                addresses.get(name, name) for name in self._machine.placement.members
-            ),
-            "list": self._machine.membership.members.version,
-            "peers_connected": sorted(addresses.get(name, first_url(name)) for name in connected),
-            "epoch": self._machine.epoch,
-            "lines": len(self._machine.cache.lines),
-            "bytes": self._machine.cache.bytes,
-            "capacity": self._config.capacity,
-            "capacity_bytes": self._config.capacity_bytes,
-            "keys_in_directory": len(self._machine.directory.entries),
-            "backups": msgspec.structs.asdict(self._backup_status.describe(now_ms())),
-            "store_bytes": self._config.store_bytes,
-            "lease_ms": self._config.lease_ms,
-            "policy": self._config.policy,
-            "write_policy": self._config.write_policy,
-            "store_trouble": self._memory.checkpoints.outage_reason or None,
-            "store_warnings": self._memory.warnings,
-            "ready": ready,
-            "version": __version__,
-        }
+        return Status(
+            id=self._config.node_id,
+            url=self._config.url,
+            members=sorted(addresses.get(name, name) for name in self._machine.placement.members),
+            list_version=self._machine.membership.members.version,
+            peers_connected=sorted(addresses.get(name, first_url(name)) for name in connected),
+            epoch=self._machine.epoch,
+            lines=len(self._machine.cache.lines),
+            bytes=self._machine.cache.bytes,
+            capacity=self._config.capacity,
+            capacity_bytes=self._config.capacity_bytes,
+            keys_in_directory=len(self._machine.directory.entries),
+            backups=self._backup_status.describe(now_ms()),
+            store_bytes=self._config.store_bytes,
+            lease_ms=self._config.lease_ms,
+            policy=self._config.policy,
+            write_policy=self._config.write_policy,
+            store_trouble=self._memory.checkpoints.outage_reason or None,
+            store_warnings=list(self._memory.warnings),
+            ready=ready,
+            version=__version__,
+            directory=directory,
+        )
 
     # --- Directory entries ---
 

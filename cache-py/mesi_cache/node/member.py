@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from urllib.parse import urlsplit
 
 from mesi_cache import __version__
-from mesi_cache.api import documented_responses
+from mesi_cache.api import cluster_responses, documented_responses
 from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
@@ -234,7 +234,7 @@ class Member:
                         "Coherent cache",
                         __version__,
                         warnings=config.token_warnings(config.addr),
-                        status_types=(documented_responses.Status,),
+                        status_types=(cluster_responses.Status,),
                         metrics_types=(documented_responses.NodeMetrics,),
                         current_warnings=node.warnings,
                         common_metrics=self._common_metrics,

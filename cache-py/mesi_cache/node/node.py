@@ -272,8 +272,9 @@ class NodeDriver(ClientCalls):
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         connected = self._peers.connected if self._peers is not None else frozenset[str]()
-        status = self._diagnostics.status(connected, ready=self.not_ready_reason() is None)
-        return status | {"directory": msgspec.to_builtins(self._lifecycle.status())}
+        is_ready = self.not_ready_reason() is None
+        status = self._diagnostics.status(connected, self._lifecycle.status(), ready=is_ready)
+        return dict(msgspec.to_builtins(status))  # `CacheNode.status` returns a dictionary.
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node is not ready, or None if it is."""
