@@ -275,7 +275,7 @@ async def serve(
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
         log.warning("other nodes cannot connect to %s; set --advertise_addr", config.addr)
     health_log = HealthLog(service.not_ready_reason, current_warnings)
-    await asyncio.wait((stop, node.tasks.halted), return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
     health_log.stop()
     log.info("stopping", extra={"event": "stopping"})
     http_server.close()
@@ -293,4 +293,4 @@ async def serve(
         log.warning("shutdown timed out with requests still open")
     stop.cancel()
     log.info("stopped", extra={"event": "stopped"})
-    return 1 if node.tasks.halted.done() else 0
+    return 1 if node.halted.done() else 0

@@ -45,7 +45,7 @@ MAX_TRACKED_QUEUES = 1000
 _CHUNK_OFFSET_MASK = 1023  # The index divides the LSNs into chunks of 1024.
 StoredPuts = dict[int, tuple[bytes, bytes]]
 """A mapping from LSN to (encoded metadata, body)."""
-Spawn = Callable[[Coroutine[Any, Any, None]], None]
+Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
 class BodyReader:

@@ -147,7 +147,7 @@ class MovingNode(Protocol):
     def cluster_ms(self) -> int:
         """Return the current cluster time."""
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> object:
         """Run a coroutine in the background."""
 
     async def execute(self, operation: Operation) -> Response:

@@ -76,7 +76,7 @@ class MemberNode(Protocol):
     def notify_change(self) -> None:
         """Wake the tasks that are waiting in `wait_for_change`."""
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> object:
         """Run a coroutine in the background."""
 
     async def wait_for_change(self, timeout_s: float) -> None:

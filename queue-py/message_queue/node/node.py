@@ -76,7 +76,6 @@ from message_queue.node.routing import Router
 from message_queue.node.spare_buffer import SpareBuffer
 from message_queue.node.sync_gathering import SyncGatherer
 from message_queue.node.takeover import Takeover, choose_tag
-from message_queue.node.tasks import BackgroundTasks
 from message_queue.node.tick_schedule import IDLE_TICK_MS, TickSchedule
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage import anchors
@@ -90,6 +89,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.system.data_dir import DataDir
+from message_queue.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +124,9 @@ class QueueNode:
         self.incarnation = data_dir.next_incarnation(wall_ms())
         self.leaders: dict[int, PartitionLeader] = {}
         self.peers = PeerTable.from_assignment(assignment, config)
-        self.tasks = BackgroundTasks()
+        self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        """Completed with the reason for the first fatal failure. The server then shuts down."""
+        self.tasks = BackgroundTasks(self._on_task_failed)
         self.spawn = self.tasks.spawn
         self.scheduler = StepScheduler()
         self.router = Router(self, slow_motion=config.classroom)
@@ -194,7 +196,7 @@ class QueueNode:
             segment_bytes=config.segment_bytes,
             fsync=Fsync(config.fsync),
             on_durable=node._on_durable,
-            on_halt=node.tasks.halt,
+            on_halt=node._halt,
             on_blocked=node._on_space_changed,
             recovered=recovered,
         )
@@ -256,6 +258,16 @@ class QueueNode:
         for leader in list(self.leaders.values()):
             leader.end(clean=False)
         await self.store.close()
+
+    def _on_task_failed(self, error: BaseException) -> None:
+        if not isinstance(error, OSError):  # A traceback indicates a bug.
+            log.error("a background task failed", exc_info=error)
+        self._halt(f"a background task failed: {error}")
+
+    def _halt(self, reason: str) -> None:
+        if not self.halted.done():
+            log.critical("halting: %s", reason, extra={"event": "halted"})
+            self.halted.set_result(reason)
 
     def set_suspended(self, is_suspended: bool) -> None:
         """Stop or resume all steps of the core, which tolerates that like a paused process."""

@@ -121,7 +121,7 @@ class RoutingNode(Protocol):
     def unreachable_members(self) -> list[str]:
         """Return the addresses of the disconnected members."""
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> object:
         """Run a coroutine in the background."""
 
     async def wait_for_change(self, timeout_s: float) -> None:

@@ -160,7 +160,7 @@ class Machine:
         node.attach(self.links)  # type: ignore[arg-type]  # It has the methods that a node uses.
         node.start()
         self.node = node
-        node.tasks.halted.add_done_callback(
+        node.halted.add_done_callback(
             lambda reason: self.cluster.on_halted(
                 process, reason.result() if not reason.cancelled() else ""
             )

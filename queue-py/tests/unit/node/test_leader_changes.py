@@ -124,7 +124,7 @@ async def node(tmp_path: Path) -> AsyncIterator[QueueNode]:
         yield node
         for leader in node.leaders.values():
             leader.end(clean=False)
-    assert not node.tasks.halted.done()
+    assert not node.halted.done()
 
 
 @pytest.fixture
@@ -234,7 +234,7 @@ async def test_slow_restore_does_not_replace_its_successor(
     disk_ready.set()
     await wait_for_tasks(node)
     assert built_epochs == [SECOND_EPOCH]
-    assert not node.tasks.halted.done()
+    assert not node.halted.done()
 
 
 async def test_loss_and_reelection_in_one_step_replace_leader(
