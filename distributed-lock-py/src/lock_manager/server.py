@@ -189,7 +189,7 @@ class _Server:
         inquiries = gate.Inquiries(
             self._lifecycle,
             NAME,
-            directory.peer_urls(),
+            sorted(directory.peer_urls()),  # A fixed order makes simulations reproducible.
             path=LINK_PATH,
             secret=self._config.cluster_secret,
             client_ssl=self._client_ssl,
