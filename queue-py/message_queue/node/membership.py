@@ -60,6 +60,18 @@ DISCONNECT_DELAY_S = 1.0
 """How long the connection to a departed node stays open, so that the node learns of its removal."""
 _json = msgspec.json.Encoder()
 
+# The HTTP status and the error for each reason.
+_REJECTIONS = {
+    ChangeRejected.ADDRESS_TAKEN: (409, "Address belongs to another node"),
+    ChangeRejected.ID_TAKEN: (409, "Id belongs to another node"),
+    ChangeRejected.CHANGE_IN_PROGRESS: (409, "Another ring change is in progress"),
+    ChangeRejected.RING_FULL: (409, "The ring has no position left"),
+    ChangeRejected.UNKNOWN_NODE: (404, "No such node"),
+    ChangeRejected.TOO_FEW_LEFT: (409, "Too few nodes would be left"),
+    ChangeRejected.TOO_FEW_UP: (409, "Too few of the remaining nodes are up"),
+    ChangeRejected.OWNER_MISSING: (503, "Not every partition has an owner"),
+}
+
 
 class MemberNode(Protocol):
     """The part of `QueueNode` that `ClusterMembership` uses."""
@@ -346,7 +358,8 @@ class ClusterMembership:
         match result:
             case NotLeader():
                 return None
-            case ChangeRejected(status, error):
+            case ChangeRejected() as reason:
+                status, error = _REJECTIONS[reason]
                 details = {"change": self.progress()} if status == 409 else {}
                 return error_response(status, error, 1 if status == 503 else 0, **details)
             case ChangeAccepted(version, effects):

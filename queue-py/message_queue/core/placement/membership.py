@@ -20,19 +20,25 @@ elect two leaders for it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import Enum, auto
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.core.messages import MAX_MEMBERS, MAX_NODES, RING_PARTITION, Member, Membership
 from message_queue.core.placement.ring import HashRing
 
 
-class ChangeRejected(Struct, frozen=True):
-    """A rejected ring change, with the HTTP status and error for the client."""
+class ChangeRejected(Enum):
+    """The reason why a ring change is rejected."""
 
-    status: int
-    error: str
+    ADDRESS_TAKEN = auto()
+    ID_TAKEN = auto()
+    CHANGE_IN_PROGRESS = auto()
+    RING_FULL = auto()
+    UNKNOWN_NODE = auto()
+    TOO_FEW_LEFT = auto()
+    TOO_FEW_UP = auto()
+    OWNER_MISSING = auto()
 
 
 def initial_ring(
@@ -96,10 +102,10 @@ def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | Change
     for position, member in ring.members:
         if member.addr == addr:
             if node_id and member.id and member.id != node_id:
-                return ChangeRejected(409, "Address belongs to another node")
+                return ChangeRejected.ADDRESS_TAKEN
             return ring
         if node_id and member.id == node_id and position != ring.joining:
-            return ChangeRejected(409, "Id belongs to another node")
+            return ChangeRejected.ID_TAKEN
     if ring.leaving is not None and ring.leaving[1].addr == addr:
         position, member = ring.leaving
         members = tuple(sorted((*ring.members, (position, member)), key=lambda item: item[0]))
@@ -107,9 +113,9 @@ def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | Change
             ring, version=ring.version + 1, members=members, joining=position, leaving=None
         )
     if is_changing(ring):
-        return ChangeRejected(409, "Another ring change is in progress")
+        return ChangeRejected.CHANGE_IN_PROGRESS
     if ring.next_position >= MAX_NODES or len(ring.members) >= MAX_MEMBERS:
-        return ChangeRejected(409, "The ring has no position left")
+        return ChangeRejected.RING_FULL
     position = ring.next_position
     return replace(
         ring,
@@ -126,13 +132,13 @@ def dismiss(ring: Membership, addr: str) -> Membership | ChangeRejected:
         return ring
     matches = [(position, member) for position, member in ring.members if member.addr == addr]
     if not matches:
-        return ChangeRejected(404, "No such node")
+        return ChangeRejected.UNKNOWN_NODE
     position, member = matches[0]
     if is_changing(ring) and ring.joining != position:
-        return ChangeRejected(409, "Another ring change is in progress")
+        return ChangeRejected.CHANGE_IN_PROGRESS
     remaining = tuple(item for item in ring.members if item[0] != position)
     if ring.joining != position and len(remaining) < ring.copies // 2 + 1:
-        return ChangeRejected(409, "Too few nodes would be left")
+        return ChangeRejected.TOO_FEW_LEFT
     return replace(
         ring,
         version=ring.version + 1,

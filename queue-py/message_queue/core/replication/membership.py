@@ -261,13 +261,13 @@ class RingCoordinator:
         if isinstance(new_ring, ChangeRejected) or new_ring is ring:
             return new_ring
         if self.pending is not None:
-            return ChangeRejected(409, "Another ring change is in progress")
+            return ChangeRejected.CHANGE_IN_PROGRESS
         if not is_changing(ring):
             if any(self._leader(partition) is None for partition in placement.preference):
-                return ChangeRejected(503, "Not every partition has an owner")
+                return ChangeRejected.OWNER_MISSING
             up_nodes = [node for node, _ in new_ring.members if node == step.me or step.is_up(node)]
             if new_ring.leaving is not None and not placement.is_viable(new_ring, up_nodes):
-                return ChangeRejected(409, "Too few of the remaining nodes are up")
+                return ChangeRejected.TOO_FEW_UP
         self._propose(new_ring)
         return new_ring
 

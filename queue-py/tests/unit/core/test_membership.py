@@ -55,11 +55,11 @@ def test_positions_are_never_reused() -> None:
 def test_one_change_at_a_time_and_retries_are_idempotent() -> None:
     joining = accepted(admit(THREE_NODES, "d:1"))
     assert admit(joining, "d:1") is joining
-    assert admit(joining, "e:1") == ChangeRejected(409, "Another ring change is in progress")
-    assert dismiss(joining, "a:1") == ChangeRejected(409, "Another ring change is in progress")
+    assert admit(joining, "e:1") == ChangeRejected.CHANGE_IN_PROGRESS
+    assert dismiss(joining, "a:1") == ChangeRejected.CHANGE_IN_PROGRESS
     leaving = accepted(dismiss(finish(joining), "a:1"))
     assert dismiss(leaving, "a:1") is leaving
-    assert admit(leaving, "e:1") == ChangeRejected(409, "Another ring change is in progress")
+    assert admit(leaving, "e:1") == ChangeRejected.CHANGE_IN_PROGRESS
 
 
 def test_change_can_be_reversed() -> None:
@@ -75,24 +75,24 @@ def test_change_can_be_reversed() -> None:
 
 def test_leave_is_rejected_if_too_few_nodes_remain() -> None:
     two_nodes = finish(accepted(dismiss(THREE_NODES, "a:1")))
-    assert dismiss(two_nodes, "b:1") == ChangeRejected(409, "Too few nodes would be left")
-    assert dismiss(two_nodes, "x:1") == ChangeRejected(404, "No such node")
+    assert dismiss(two_nodes, "b:1") == ChangeRejected.TOO_FEW_LEFT
+    assert dismiss(two_nodes, "x:1") == ChangeRejected.UNKNOWN_NODE
     alone = initial_ring(("a:1",), 128, 1)
     assert isinstance(dismiss(alone, "a:1"), ChangeRejected)
 
 
 def test_address_is_bound_to_node_id() -> None:
     joining = accepted(admit(THREE_NODES, "d:1", "D"))
-    assert admit(joining, "d:1", "X") == ChangeRejected(409, "Address belongs to another node")
+    assert admit(joining, "d:1", "X") == ChangeRejected.ADDRESS_TAKEN
     four_nodes = finish(joining)
-    assert admit(four_nodes, "e:1", "D") == ChangeRejected(409, "Id belongs to another node")
+    assert admit(four_nodes, "e:1", "D") == ChangeRejected.ID_TAKEN
 
 
 def test_join_is_rejected_when_positions_run_out() -> None:
     exhausted = Membership(
         THREE_NODES.version, 3, 128, 3, THREE_NODES.members, next_position=MAX_NODES
     )
-    assert admit(exhausted, "d:1") == ChangeRejected(409, "The ring has no position left")
+    assert admit(exhausted, "d:1") == ChangeRejected.RING_FULL
 
 
 def test_announced_addresses_are_adopted() -> None:
