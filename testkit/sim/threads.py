@@ -11,6 +11,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
+from queue import SimpleQueue
 from random import Random
 from typing import Any
 
@@ -69,8 +70,9 @@ class Thread:
         self._target = target
         self._context = copy_context()  # It determines the process.
         self._thread = threading.Thread(target=copy_context().run, args=(self._run,), daemon=True)
-        self._may_run = threading.Semaphore(0)
-        self._has_stopped = threading.Semaphore(0)
+        # These queues serve as semaphores, because `threading.Semaphore` is much slower.
+        self._may_run: SimpleQueue[None] = SimpleQueue()
+        self._has_stopped: SimpleQueue[None] = SimpleQueue()
         self._timer: asyncio.TimerHandle | None = None
         self._is_finished = False
         self._is_aborted = False
@@ -104,15 +106,15 @@ class Thread:
             raise _RunEnded
         if timeout_s is not None:
             self.wake_after(timeout_s)
-        self._has_stopped.release()
-        self._may_run.acquire()
+        self._has_stopped.put(None)
+        self._may_run.get()
         if self._is_aborted:
             raise _RunEnded
 
     def abort(self) -> None:
         """Unwind the thread, unless it has finished."""
         self._is_aborted = True
-        self._may_run.release()
+        self._may_run.put(None)
         self._thread.join()
 
     def _resume(self) -> None:
@@ -120,21 +122,21 @@ class Thread:
             self._timer.cancel()
             self._timer = None
         self._threads.running = self
-        self._may_run.release()
-        self._has_stopped.acquire()
+        self._may_run.put(None)
+        self._has_stopped.get()
         self._threads.running = None
         if self._failure is not None:
             raise self._failure
 
     def _run(self) -> None:
-        self._may_run.acquire()
+        self._may_run.get()
         try:
             if not self._is_aborted:
                 self._target()
         except BaseException as error:  # noqa: BLE001 - `_resume` raises it on the event loop
             self._failure = error
         self._is_finished = True
-        self._has_stopped.release()
+        self._has_stopped.put(None)
 
 
 class Lock:

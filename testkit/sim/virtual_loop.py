@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import logging
 import math
 import random
 import selectors
@@ -29,6 +30,7 @@ from itertools import count
 from random import Random
 from types import CoroutineType
 from typing import Any, TypeVar
+from unittest import mock
 
 from testkit.sim.hashing import NumberedTask, numbered_hashes
 
@@ -197,11 +199,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Close all unfinished coroutines at the end of a run, and ignore their errors."""
         self.retain_tasks()
         tasks, self._retained_tasks = self._retained_tasks, []
-        for task in tasks:
-            coroutine = task.get_coro()
-            if isinstance(coroutine, CoroutineType) and not task.done():
-                with suppress(Exception):
-                    copy_context().run(coroutine.close)
+        # The nodes would log hundreds of tracebacks, which hide the cause of a failed run.
+        with mock.patch.object(logging.Logger, "handle"):
+            for task in tasks:
+                coroutine = task.get_coro()
+                if isinstance(coroutine, CoroutineType) and not task.done():
+                    with suppress(Exception):
+                        copy_context().run(coroutine.close)
 
     def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
