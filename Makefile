@@ -115,7 +115,7 @@ sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
 
 mutations: full-environment ## Check that the tests catch deliberate bugs: [SERVICE=lock] [ARGS="mutation-id"]
-	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python -m testkit.mutations $$directory $(ARGS); done
+	set -e; for directory in $(call directories,$(SERVICE)) $(if $(SERVICE),,nodekit); do .venv/bin/python -m testkit.mutations $$directory $(ARGS); done
 
 # The earlier name of `mutations`.
 teeth: mutations

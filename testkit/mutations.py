@@ -27,6 +27,7 @@ import tomllib
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from importlib.util import cache_from_source
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -36,7 +37,9 @@ TIMEOUT_S: Final = 300.0
 BASELINE_TIMEOUT_S: Final = 3_600.0
 """Long enough to run the tests of all mutations together on a busy machine."""
 SLOW_THRESHOLD_S: Final = 60.0
-IGNORED_FILES: Final = shutil.ignore_patterns("__pycache__", "data", ".*", "*.log", "node_modules")
+# A copy includes Python's bytecode, so that only the mutated file is compiled again. pytest's own
+# bytecode is left out, because tracebacks would show the paths of the original files.
+IGNORED_FILES: Final = shutil.ignore_patterns("*-pytest-*", "data", ".*", "*.log", "node_modules")
 _FAILURE_LINE: Final = re.compile(r"^(?:FAILED|ERROR) (\S+)(?: - (.*))?", re.MULTILINE)
 
 
@@ -132,7 +135,10 @@ def mutated_source(mutation: Mutation, directory: Path) -> str:
 
 def apply(mutation: Mutation, directory: Path) -> None:
     """Apply a mutation to a copy of a service, or raise MutationError."""
-    (directory / mutation.file).write_text(mutated_source(mutation, directory), encoding="utf-8")
+    path = directory / mutation.file
+    path.write_text(mutated_source(mutation, directory), encoding="utf-8")
+    # Python would use the old bytecode if the file kept its size and changed within one second.
+    Path(cache_from_source(str(path))).unlink(missing_ok=True)
 
 
 def copy_service(service: Path, destination: Path) -> Path:
