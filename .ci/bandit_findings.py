@@ -20,6 +20,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 SCANNED_PATHS = (
+    "nodekit",
     "distributed-lock-py/src",
     "queue-py/main.py",
     "queue-py/message_queue",
