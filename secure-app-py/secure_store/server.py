@@ -336,6 +336,7 @@ async def run_node(
         lambda context, request: links.accept(request, lambda: access.audit_peer_stream(context)),
         "",
         is_public=True,
+        is_node_specific=True,
         action="peer/stream",
         streams=True,
     )

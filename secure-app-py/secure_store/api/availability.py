@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from secure_store.api import access
 from secure_store.api.error_mapping import RETRY_HEADERS
-from secure_store.api.forwarding import NODE_SPECIFIC_PATHS, is_always_forwarded
+from secure_store.api.forwarding import is_always_forwarded
 from secure_store.api.openapi import Route
 from secure_store.api.request import RequestContext
 from secure_store.api.service import Availability
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.health import not_ready
-
-# These routes describe or administer the node itself, so they work without current data.
-_NODE_PATHS = NODE_SPECIFIC_PATHS | {"/openapi.json", "/v1/sys/leader", "/whoami"}
 
 
 def admit(route: Route, context: RequestContext) -> None:
@@ -39,7 +36,7 @@ def admit(route: Route, context: RequestContext) -> None:
             raise not_ready(availability.value) from None  # The token may be valid elsewhere.
     if is_always_forwarded(route):  # Decide this before a large body is parsed.
         access.require_primary(context.service)
-    if availability is Availability.SERVING or route.path in _NODE_PATHS:
+    if availability is Availability.SERVING or route.is_node_specific or not route.needs_data:
         return
     read_from = context.headers.get("X-Read-From")
     if availability is Availability.NO_LEASE and read_from == "any" and not route.is_write:

@@ -26,21 +26,6 @@ from secure_store.vendor.nodekit.http.errors import JSON, ApiError
 from secure_store.vendor.nodekit.http.routes import COMMON_HEADERS
 from secure_store.vendor.nodekit.peers.forwarding import FORWARD_HEADER, FORWARDED_TO_HEADER
 
-# These routes describe or administer the node that receives the request. They cause a 421 only if
-# the token has a use limit. Forwarding them by default would silently act on the wrong node.
-NODE_SPECIFIC_PATHS = frozenset(
-    [
-        "/admin/promote",
-        "/admin/rotate",
-        "/audit",
-        "/audit/anchors",
-        "/events",
-        "/metrics",
-        "/peer/stream",
-        "/replication",
-        "/status",
-    ]
-)
 _FORWARDED = re.compile(r'for="([!#-~]{0,64})";mac=([0-9a-f]{64})')
 _REQUEST_HEADERS = frozenset(
     [
@@ -86,7 +71,7 @@ def should_forward(route: Route, context: RequestContext, error: ApiError) -> bo
     """
     headers = context.headers
     is_behind_nat = bool(context.service.routing.nat.internal_addr)
-    default = "true" if is_behind_nat and route.path not in NODE_SPECIFIC_PATHS else "false"
+    default = "true" if is_behind_nat and not route.is_node_specific else "false"
     return (
         error.status == 421
         and (is_always_forwarded(route) or headers.get(FORWARD_HEADER, default).lower() == "true")

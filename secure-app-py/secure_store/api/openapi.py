@@ -62,6 +62,11 @@ class Route:
     is_public: bool = False  # No token is required.
     is_probe: bool = False  # Requests are not audited.
     is_write: bool = False  # The audit entry is durable before the response.
+    # The route describes or administers the node that receives the request. It works without
+    # current data, and is not forwarded by default, which would silently act on the wrong node. It
+    # causes a 421 only if the token has a use limit.
+    is_node_specific: bool = False
+    needs_data: bool = True  # If false, the route also works without current data.
     action: str = ""  # The audit action. It defaults to the handler's name.
     streams: bool = False  # The handler also takes the aiohttp request and returns its response.
     dialect: Dialect | None = None  # Set for routes that emulate another product's API.

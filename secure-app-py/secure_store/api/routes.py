@@ -237,6 +237,7 @@ ROUTES = reauthorize_reads(
         query=AuditQuery,
         response=responses.AuditPage,
         error_statuses=(404,),
+        is_node_specific=True,
     ),
     Route(
         "GET",
@@ -245,6 +246,7 @@ ROUTES = reauthorize_reads(
         "Get the stored checkpoints of the peer's audit log",
         error_statuses=(404,),
         media_types=("application/jsonl",),
+        is_node_specific=True,
     ),
     Route(
         "GET",
@@ -252,6 +254,7 @@ ROUTES = reauthorize_reads(
         tokens.whoami,
         "Describe the caller's token",
         response=responses.Whoami,
+        needs_data=False,
     ),
     Route(
         "GET",
@@ -388,6 +391,7 @@ ROUTES = reauthorize_reads(
         response=responses.Promoted,
         error_statuses=(409,),
         is_write=True,
+        is_node_specific=True,
     ),
     Route(
         "POST",
@@ -398,14 +402,23 @@ ROUTES = reauthorize_reads(
         response=responses.Rotated,
         error_statuses=(409,),
         is_write=True,
+        is_node_specific=True,
     ),
-    Route("GET", "/status", status, "Get the status of this node", response=responses.Status),
+    Route(
+        "GET",
+        "/status",
+        status,
+        "Get the status of this node",
+        response=responses.Status,
+        is_node_specific=True,
+    ),
     Route(
         "GET",
         "/replication",
         replication,
         "Get the replication status",
         response=responses.Replication,
+        is_node_specific=True,
     ),
     Route(
         "GET",
@@ -434,6 +447,7 @@ ROUTES = reauthorize_reads(
         "Get metrics as JSON or in Prometheus format",
         response=responses.Counters,
         media_types=("application/json", "text/plain"),
+        is_node_specific=True,
     ),
     Route(
         "GET",
@@ -443,6 +457,7 @@ ROUTES = reauthorize_reads(
         query=EventsQuery,
         media_types=_SSE,
         streams=True,
+        is_node_specific=True,
     ),
     Route(
         "GET",
@@ -451,6 +466,7 @@ ROUTES = reauthorize_reads(
         "Get this OpenAPI document",
         response=responses.OpenApiDocument,
         is_public=True,
+        needs_data=False,
     ),
     Route(
         "GET",

@@ -55,6 +55,7 @@ def _routes(
     is_write: bool = False,
     is_public: bool = False,
     is_probe: bool = False,
+    needs_data: bool = True,
     max_body_bytes: int = 0,
 ) -> list[Route]:
     """Return one route for each of the space-separated methods."""
@@ -69,6 +70,7 @@ def _routes(
             is_write=is_write,
             is_public=is_public or is_probe,
             is_probe=is_probe,
+            needs_data=needs_data,
             max_body_bytes=max_body_bytes,
         )
         for method in methods.split()
@@ -171,7 +173,9 @@ ROUTES = reauthorize_reads(
     *_routes("GET", "/v1/sys/health", system.health, "vault/health", is_probe=True),
     *_routes("GET", "/v1/sys/init", system.initialized, "vault/initialized", is_probe=True),
     *_routes("GET", "/v1/sys/seal-status", system.seal_status, "vault/seal_status", is_probe=True),
-    *_routes("GET", "/v1/sys/leader", system.leader, "vault/leader", is_public=True),
+    *_routes(
+        "GET", "/v1/sys/leader", system.leader, "vault/leader", is_public=True, needs_data=False
+    ),
     *_routes("GET", "/v1/sys/mounts", mounts.list_mounts, "vault/mounts"),
     *_routes("GET", _AUTH_MOUNT, auth_methods.read_method, "vault/auth_methods"),
     *_routes("POST PUT", _AUTH_MOUNT, auth_methods.enable_method, "vault/enable_auth"),
