@@ -86,6 +86,14 @@ async def test_empty_file_keeps_the_secret_and_warns(tmp_path: Path) -> None:
         await wait_until(lambda: one.up)
 
 
+def test_binary_file_is_rejected_without_revealing_it(tmp_path: Path) -> None:
+    path = tmp_path / "secret"
+    path.write_bytes(b"hunter2\x80")
+    with pytest.raises(ConfigError) as exc_info:
+        ClusterSecret(path)
+    assert "hunter2" not in str(exc_info.value)
+
+
 def test_lines_of_a_file_are_one_secret(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(b"-----BEGIN-----\nkey\n")
     assert ClusterSecret(tmp_path / "secret").values == (b"-----BEGIN-----\nkey",)

@@ -49,6 +49,7 @@ class Peer:
         versions: tuple[int, int] = (1, 1),
         tls: TlsContexts | None = None,
         service: str = "node",
+        certificate_error: str | None = None,
     ) -> None:
         self.received: list[tuple[str, str]] = []
         self.up: list[PeerLink] = []
@@ -63,6 +64,7 @@ class Peer:
             message_type=TextMessage,
             key_of=lambda hello: hello.node_id,
             admit=self.admit,
+            authenticate=lambda _: certificate_error,
             on_batch=self.on_batch,
             on_up=self.on_up,
             on_down=self.down.append,
@@ -171,6 +173,7 @@ async def test_link_reconnects_after_abort(caplog: pytest.LogCaptureFixture) -> 
         ({"cluster": "two"}, "the member lists differ"),
         ({"versions": (2, 3)}, "upgrade the older node"),
         ({"service": "queue"}, "service mismatch"),
+        ({"certificate_error": "not pinned"}, "not pinned"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, dict) else "",
 )
@@ -207,6 +210,24 @@ async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.Monkey
     async with pair(one, two):
         await wait_until(lambda: "the cluster secrets differ" in one.links.missing["two"])
         assert not one.up
+
+
+async def test_acceptor_with_unpinned_certificate_is_rejected() -> None:
+    one, two = Peer("one", certificate_error="not pinned"), Peer("two")
+    two.sends_welcome = True
+    async with pair(one, two):
+        await wait_until(lambda: one.rejections and two.down)
+    assert (one.up, one.received) == ([], [])
+
+
+async def test_malformed_frame_closes_the_link() -> None:
+    one, two = Peer("one"), Peer("two")
+    async with pair(one, two):
+        await wait_until(lambda: one.up)
+        one.up[0].stream.send(msgspec.msgpack.encode([TextMessage("valid"), ["Unknown"]]))
+        one.links.send_now("two", [TextMessage("after the gap")])
+        await wait_until(lambda: one.down and two.down)
+    assert two.received == []
 
 
 async def test_message_sent_right_after_handshake_is_delivered() -> None:

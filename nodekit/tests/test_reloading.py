@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -165,6 +167,32 @@ def test_token_commands_change_nothing_on_bad_input(tmp_path: Path) -> None:
     path.write_text("[{")
     assert run_token_command(path, "create", "other").exit_code == 1
     assert path.read_text() == "[{"
+
+
+def test_revocation_that_cannot_be_written_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "tokens.json"
+    create_token(path, "shop")
+    error = OSError(errno.ENOSPC, "No space left on device")
+    monkeypatch.setattr(token_commands.files, "write_durably", Mock(side_effect=error))
+    result = run_token_command(path, "revoke", "shop")
+    assert (result.exit_code, error.strerror in result.output) == (1, True)
+
+
+def test_token_list_omits_secret_keys(tmp_path: Path) -> None:
+    path = tmp_path / "tokens.json"
+    create_token(path, "shop", "--sqs")
+    [entry] = read_tokens_file(path)
+    output = run_token_command(path, "list", "--json").output
+    assert (entry.access_key in output, entry.secret_key in output) == (True, False)
+
+
+def test_right_of_another_service_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / "tokens.json"
+    path.write_text(json.dumps([{"name": "shop", "right": "send", "sha256": "0" * 64}]))
+    with pytest.raises(ConfigError, match="'send'"):
+        Tokens.load(path, "node")
 
 
 def test_name_patterns_are_stored_and_need_a_service_that_enforces_them(tmp_path: Path) -> None:

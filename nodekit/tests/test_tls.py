@@ -106,6 +106,14 @@ async def test_private_ca_and_pinned_certificates_are_trusted(tmp_path: Path) ->
     assert await is_trusted(TlsContexts(TlsFiles(self_signed, self_signed, None)))
 
 
+@pytest.mark.parametrize("content", [b"", b"\x80 not text"])
+def test_ca_file_without_certificates_is_rejected(tmp_path: Path, content: bytes) -> None:
+    own, ca = save_pem(tmp_path, "own", make_certificate("own")), tmp_path / "ca.pem"
+    ca.write_bytes(content)
+    with pytest.raises(ConfigError, match="--tls_ca"):
+        TlsContexts(TlsFiles(own, own, ca))
+
+
 def test_mismatched_key_is_rejected(tmp_path: Path) -> None:
     cert_pem, unrelated_pem = (
         save_pem(tmp_path, name, make_certificate(name)) for name in ("one", "other")

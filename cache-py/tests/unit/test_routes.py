@@ -9,6 +9,7 @@ import asyncio
 import re
 import socket
 from collections.abc import Sequence
+from hashlib import sha256
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -23,6 +24,7 @@ from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteRes
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.application import Api
+from mesi_cache.vendor.nodekit.http.auth import COMMON_RIGHTS, Token, Tokens
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.server import HttpServer
@@ -152,6 +154,45 @@ async def test_membership_change_requires_cluster_secret(secret: ClusterSecret |
         assert (b" 403 " if secret else b" 202 ") in response
         assert b" 202 " in await _send(address, leave, b"X-Cluster-Secret: secret\r\n")
         await server.stop(1.0)
+
+
+async def test_peer_routes_require_cluster_secret() -> None:
+    server = HttpServer("mesi-cache")
+    handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", ClusterSecret(b"secret"))
+    server.serve(Api("mesi-cache", handlers.peer_routes(), Metrics()))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        address: Any = listener.getsockname()
+        await server.listen(listener, None)
+        for route in handlers.peer_routes():
+            request = get(route.path).replace(b"GET", route.method.encode())
+            for header in (b"", b"X-Cluster-Secret: wrong\r\n"):
+                assert b" 403 " in await _send(address, request, header), route.path
+        await server.stop(1.0)
+
+
+async def test_every_route_rejects_tokens_below_its_permission() -> None:
+    entries = {sha256(right.encode()).digest(): Token(right, right) for right in COMMON_RIGHTS}
+    node, server = FakeNode(), HttpServer("mesi-cache")
+    routes = build_routes(Handlers(cast("Service", node), Metrics(), "http", None))
+    server.serve(Api("mesi-cache", routes, Metrics(), tokens=Tokens("mesi-cache", entries)))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        address: Any = listener.getsockname()
+        await server.listen(listener, None)
+        for route in routes:
+            # The expectations do not use `route.permission`, so that a wrong one is detected.
+            statuses = {b"unknown": b"401"}
+            if route.method != "GET" and route.path != "/mread":
+                statuses[b"read"] = b"403"
+            if route.path.startswith("/admin/"):
+                statuses[b"write"] = b"403"
+            request = get(f"{route.path}?key=hit").replace(b"GET", route.method.encode())
+            for token, status in statuses.items():
+                response = await _send(address, request, b"Authorization: Bearer %b\r\n" % token)
+                assert response.split()[1] == status, (route.path, token)
+        await server.stop(1.0)
+    assert node.calls == []
 
 
 class FakeReadRequest:

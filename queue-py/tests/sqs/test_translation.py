@@ -25,6 +25,7 @@ from message_queue.sqs.messages import (
 )
 from message_queue.sqs.schemas import AttributeValue, SendMessage
 from message_queue.vendor.nodekit.http.auth import Token, Tokens
+from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 
 pytestmark = pytest.mark.full
@@ -164,6 +165,41 @@ def test_request_needs_valid_signature_and_permission() -> None:
         with pytest.raises(SqsError) as exc_info:
             signatures.authorize(tokens, http_request, permission)  # type: ignore[arg-type]
         assert exc_info.value.code == code
+
+
+@pytest.mark.parametrize(
+    ("header", "old", "new", "code"),
+    [
+        ("Authorization", "SHA256", "SHA1", "IncompleteSignature"),
+        ("Authorization", "/sqs/", "/s3/", "IncompleteSignature"),
+        ("Authorization", "host;", "", "IncompleteSignature"),
+        ("Authorization", "AKID", "OTHER", "InvalidClientTokenId"),
+        ("Authorization", "eu-west-1", "us-east-1", "SignatureDoesNotMatch"),
+        ("X-Amz-Date", "T", " ", "IncompleteSignature"),
+        ("X-Amz-Target", "SendMessage", "PurgeQueue", "SignatureDoesNotMatch"),
+        ("Host", "8000", "8001", "SignatureDoesNotMatch"),
+    ],
+)
+def test_header_changed_after_signing_is_rejected(
+    header: str, old: str, new: str, code: str
+) -> None:
+    tokens = Tokens("queue", {}, {"AKID": Token("shop", "admin", "", "AKID", "s")})
+    http_request = signed_request("s", b"{}")
+    value = http_request.headers[header].replace(old, new)
+    http_request.headers = CIMultiDict({**http_request.headers, header: value})
+    with pytest.raises(SqsError) as exc_info:
+        signatures.authorize(tokens, http_request, "read")
+    assert (exc_info.value.status, exc_info.value.code) == (403, code)
+
+
+@pytest.mark.parametrize("token", ["AKID", "s"])
+def test_signing_key_is_not_a_bearer_token(token: str) -> None:
+    tokens = Tokens("queue", {}, {"AKID": Token("shop", "admin", "", "AKID", "s")})
+    http_request = signed_request("s", b"{}")
+    http_request.headers = {"Authorization": f"Bearer {token}"}
+    with pytest.raises(ApiError) as exc_info:
+        signatures.authorize(tokens, http_request, "read")
+    assert exc_info.value.status == 401
 
 
 def test_valid_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:

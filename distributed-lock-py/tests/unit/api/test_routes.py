@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from hashlib import sha256
 from typing import Any
 from urllib.parse import quote
 
@@ -24,6 +25,7 @@ from lock_manager.core.locks.replies import Acquired, Granted, LockBusy, Release
 from lock_manager.metrics import Metrics
 from lock_manager.node.pending import PendingRequest
 from lock_manager.vendor.nodekit.http.application import Api
+from lock_manager.vendor.nodekit.http.auth import COMMON_RIGHTS, Token, Tokens
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
 from testkit.cluster import waiting
@@ -143,10 +145,12 @@ class RunningServer:
 
 
 @asynccontextmanager
-async def serving(node: FakeNode, max_waiting: int = 100) -> AsyncIterator[RunningServer]:
+async def serving(
+    node: FakeNode, max_waiting: int = 100, tokens: Tokens | None = None
+) -> AsyncIterator[RunningServer]:
     sock = socket.create_server(("127.0.0.1", 0))
     http_server = HttpServer("lock_manager")
-    http_server.serve(Api("lock_manager", routes(node, max_waiting), Metrics()))
+    http_server.serve(Api("lock_manager", routes(node, max_waiting), Metrics(), tokens=tokens))
     await http_server.listen(sock, None)
     server = RunningServer(sock.getsockname()[1])
     try:
@@ -364,3 +368,25 @@ def test_long_lists_are_encoded_in_small_chunks() -> None:
 
 
 until = partial(waiting.until, poll_s=0.002)
+
+
+@pytest.mark.parametrize("headers", [PLAIN_HEADERS, UNUSUAL_HEADERS], ids=["fast path", "aiohttp"])
+async def test_every_route_rejects_tokens_below_its_permission(headers: bytes) -> None:
+    entries = {sha256(right.encode()).digest(): Token(right, right) for right in COMMON_RIGHTS}
+    node = FakeNode()
+    async with serving(node, tokens=Tokens("lock_manager", entries)) as server:
+        for route in routes(node, 100):
+            # The expectations do not use `route.permission`, so that a wrong one is detected.
+            statuses = {b"unknown": 401}
+            if route.path.startswith("/admin/"):
+                statuses |= {b"read": 403, b"write": 403}
+            elif route.method != "GET":
+                statuses[b"read"] = 403
+            path = route.path.format(lock_name="free")
+            for token, status in statuses.items():
+                head = headers + b"Authorization: Bearer %b\r\n" % token
+                is_get = route.method == "GET"
+                request = get(path, head) if is_get else post(path, lock_body("free"), head)
+                response = await (await server.connect()).request(request)
+                assert response[0] == status, (path, token)
+    assert node.submitted == []

@@ -169,3 +169,38 @@ def test_unclear_token_name_is_reported_but_keeps_working(
         config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--tokens_file={path}"], {})
     )
     assert repr(f"file:{name}") in caplog.text
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param({}, id="no secret"),
+        pytest.param({"token": SECRET + "x", "sha256": "0" * 64}, id="two secrets"),
+        pytest.param({"token": SECRET[:21]}, id="short token"),
+        pytest.param({"sha256": SECRET}, id="token in place of its hash"),
+        pytest.param({"sha256": HASH[:62]}, id="short hash"),
+        pytest.param({"sha256": HASH.upper()}, id="hash of another entry"),
+        pytest.param({"sha256": hashlib.sha256(b"token-admin-123").hexdigest()}, id="demo token"),
+        pytest.param({"sha256": "0" * 64, "roles": ["a b"]}, id="invalid role"),
+    ],
+)
+def test_invalid_token_is_reported_without_its_secret(
+    tmp_path: Path, fields: dict[str, object]
+) -> None:
+    path = tmp_path / "tokens.json"
+    path.write_text(json.dumps([*json.loads(TOKENS), {"name": "web", "roles": ["user"], **fields}]))
+    path.chmod(0o600)
+    with pytest.raises(ConfigError, match="'web'") as exc_info:
+        load_tokens(make_config(tmp_path, tokens_file=path))
+    assert SECRET[:21] not in str(exc_info.value)
+
+
+def test_invalid_role_name_or_missing_policies_file_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / "policies.json"
+    path.write_text('{"a b": []}')
+    node_config = make_config(tmp_path, policies_file=path)
+    with pytest.raises(ConfigError, match="'a b'"):
+        load_policies(node_config)
+    path.unlink()
+    with pytest.raises(ConfigError, match="--policies_file"):
+        load_policies(node_config)

@@ -1,0 +1,346 @@
+"""Tests that access control rejects requests without changing or revealing anything."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from secure_store.api import approle_registry
+from secure_store.api.routes import ROUTES
+from secure_store.api.schemas import MAX_ROLES
+from secure_store.api.token_lifecycle import MAX_CEILINGS
+from secure_store.core.limiter import MAX_INVALID
+from secure_store.transport.link import PEER_PATH
+from secure_store.transport.witness_link import WITNESS_PATH
+from secure_store.vault.fields import MAX_TOKEN_METADATA_BYTES
+from secure_store.vault.routes import ROUTES as VAULT_ROUTES
+from secure_store.vendor.nodekit.peers.connections import UPGRADE
+from store_support.simulated_pair import ADMIN_TOKEN, Reply, SimulatedPair, simulated
+
+pytestmark = pytest.mark.sim
+
+HOUR_MS = 3_600_000
+VAULT_TOKEN = "/v1/auth/token"
+VAULT_ROLE = "/v1/auth/approle/role/ci"
+VAULT_LOGIN = "/v1/auth/approle/login"
+STATE_PATHS = (
+    "/tokens",
+    "/policies",
+    "/approles",
+    "/approles/ci",
+    "/approles/ci/secret-ids",
+    "/list",
+    "/history?key=db",
+    "/v1/sys/mounts",
+)
+
+
+async def post(pair: SimulatedPair, path: str, body: object, token: str = ADMIN_TOKEN) -> Reply:
+    return await pair.request(pair.a, "POST", path, body, token=token)
+
+
+async def create_token(pair: SimulatedPair, role: str, **settings: object) -> Any:
+    reply = await post(pair, "/tokens", {"roles": [role], **settings})
+    assert reply.status == 200
+    return reply.json
+
+
+async def create_approle(
+    pair: SimulatedPair, name: str = "ci", **settings: object
+) -> dict[str, str]:
+    """Create an AppRole with one secret ID, and return the body of a login."""
+    await pair.request(pair.a, "PUT", f"/approles/{name}", {"roles": ["user"], **settings})
+    secret_id = (await post(pair, f"/approles/{name}/secret-ids", {})).json
+    return {field: secret_id[field] for field in ("role_id", "secret_id")}
+
+
+@asynccontextmanager
+async def expect_no_change(pair: SimulatedPair) -> AsyncIterator[None]:
+    """Check that an administrator sees the same state before and after the block."""
+
+    async def read_state() -> list[object]:
+        replies = [await pair.get(pair.a, path) for path in STATE_PATHS]
+        assert {reply.status for reply in replies} <= {200, 404}
+        return [{**reply.json, "request_id": None} for reply in replies]
+
+    state = await read_state()
+    yield
+    assert await read_state() == state
+
+
+@simulated()
+async def test_every_private_route_requires_a_token(pair: SimulatedPair) -> None:
+    async with expect_no_change(pair):
+        for route in (*ROUTES, *VAULT_ROUTES):
+            if not route.is_public:
+                path = re.sub(r"\{.*?\}", "ci", route.path)
+                reply = await pair.request(pair.a, route.method, path, token="")
+                assert reply.status == (403 if path.startswith("/v1/") else 401), route
+
+
+@simulated()
+async def test_token_without_permissions_gets_the_same_denial_everywhere(
+    pair: SimulatedPair,
+) -> None:
+    await pair.set(pair.a, "db", {"password": "hunter2"})
+    secret_id = {"secret_id": (await create_approle(pair))["secret_id"]}
+    other = await create_token(pair, "user", ttl_ms=HOUR_MS, renewable=True)
+    token = (await create_token(pair, "undefined"))["token"]
+    token_actions = "lookup", "renew", "revoke"
+    requests = [
+        ("GET", "/audit?node=b", None),
+        ("GET", "/audit/anchors", None),
+        ("GET", "/policies/user/check?verb=read&key=db", None),
+        ("GET", "/approles/ci", None),
+        ("GET", "/approles/missing", None),
+        ("GET", "/approles/ci/secret-ids", None),
+        ("DELETE", "/approles/ci", None),
+        ("DELETE", "/approles/ci/secret-ids", {"accessor": "missing"}),
+        ("POST", "/admin/rotate", {}),
+        ("POST", "/admin/promote", {}),
+        ("GET", f"{VAULT_TOKEN}/accessors", None),
+        *(("POST", f"{VAULT_TOKEN}/{action}", other) for action in token_actions),
+        *(("POST", f"{VAULT_TOKEN}/{action}-accessor", other) for action in token_actions),
+        ("POST", f"{VAULT_TOKEN}/lookup", {"token": "missing"}),
+        *((method, VAULT_ROLE, None) for method in ("GET", "POST", "DELETE")),
+        *((method, f"{VAULT_ROLE}/secret-id", None) for method in ("GET", "POST")),
+        ("GET", f"{VAULT_ROLE}/role-id", None),
+        ("POST", f"{VAULT_ROLE}/role-id", {"role_id": "new"}),
+        ("POST", f"{VAULT_ROLE}/custom-secret-id", {"secret_id": "x" * 16}),
+        ("POST", f"{VAULT_ROLE}/secret-id/lookup", secret_id),
+        ("POST", f"{VAULT_ROLE}/secret-id/destroy", secret_id),
+        ("POST", "/v1/sys/auth/approle", {"type": "approle"}),
+        ("DELETE", "/v1/sys/auth/approle", None),
+        ("POST", "/v1/sys/mounts/team", {"type": "kv-v2"}),
+        ("DELETE", "/v1/sys/mounts/team", None),
+        ("POST", "/v1/secret/config", {}),
+        *(("GET", f"/v1/secret/{kind}/db", None) for kind in ("data", "metadata", "subkeys")),
+        *(("DELETE", f"/v1/secret/{kind}/db", None) for kind in ("data", "metadata")),
+        ("POST", "/v1/secret/metadata/db", {}),
+        *(
+            ("POST", f"/v1/secret/{action}/db", {"versions": [1]})
+            for action in ("delete", "undelete", "destroy")
+        ),
+    ]
+    native_denial = await pair.request(pair.a, "GET", "/get?key=missing", token=token)
+    vault_denial = await pair.request(pair.a, "GET", "/v1/secret/data/missing", token=token)
+    async with expect_no_change(pair):
+        for method, path, body in requests:
+            reply = await pair.request(pair.a, method, path, body, token=token)
+            denial = vault_denial if path.startswith("/v1/") else native_denial
+            assert (reply.status, reply.json) == (403, denial.json), (method, path)
+    for path in ("/approles", "/v1/auth/approle/role"):
+        assert "'ci'" in str((await pair.get(pair.a, path)).json)
+        assert "'ci'" not in str((await pair.request(pair.a, "GET", path, token=token)).json)
+    paths = ["secret/data/db", "secret/metadata/", "sys/mounts", "missing"]
+    reply = await post(pair, "/v1/sys/capabilities-self", {"paths": paths}, token)
+    assert reply.json["data"] == {path: ["deny"] for path in paths}
+
+
+@simulated()
+async def test_invalid_or_unenforceable_settings_create_no_credential(pair: SimulatedPair) -> None:
+    credentials = await create_approle(pair, secret_id_uses=2)
+    other = await create_approle(pair, "other")
+    bodies_by_path: dict[str, list[dict[str, object]]] = {
+        "/tokens": [{"roles": ["user"], "name": "a\nb"}, {"roles": ["user"], "renewable": True}],
+        f"{VAULT_TOKEN}/create": [
+            {"id": "chosen"},
+            {"type": "unknown"},
+            {"num_uses": -1},
+            {"policies": [f"role{number}" for number in range(MAX_ROLES + 1)]},
+            {"meta": {"note": "x" * MAX_TOKEN_METADATA_BYTES}},
+        ],
+        f"{VAULT_TOKEN}/revoke": [{}, {"token": ADMIN_TOKEN}],
+        f"{VAULT_TOKEN}/revoke-accessor": [{}],
+        f"{VAULT_TOKEN}/revoke-self": [{}],
+        VAULT_ROLE: [
+            {"secret_id_bound_cidrs": "10.0.0.0/8"},
+            {"local_secret_ids": True},
+            {"token_explicit_max_ttl": "1h"},
+            {"token_type": "unknown"},
+            {"token_ttl": "2h", "token_max_ttl": "1h"},
+        ],
+        f"{VAULT_ROLE}/role-id": [{}, {"role_id": "a\nb"}, {"role_id": other["role_id"]}],
+        f"{VAULT_ROLE}/secret-id": [{"cidr_list": "10.0.0.0/8"}, {"num_uses": 3}],
+        f"{VAULT_ROLE}/custom-secret-id": [
+            {},
+            {"secret_id": "x" * 15},
+            {"secret_id": credentials["secret_id"]},  # This would reset its remaining uses.
+        ],
+        f"{VAULT_ROLE}/secret-id/destroy": [{}],
+        VAULT_LOGIN: [{field: value} for field, value in credentials.items()],
+        "/v1/sys/auth/approle/tune": [{"max_lease_ttl": "1h"}],
+        "/v1/sys/auth/other": [{"type": "approle"}, {"type": "userpass"}],
+    }
+    async with expect_no_change(pair):
+        for path, bodies in bodies_by_path.items():
+            for body in bodies:
+                assert (await post(pair, path, body)).status == 400, (path, body)
+        for headers in ({"X-Vault-Wrap-TTL": "60"}, {"X-Vault-Namespace": "team"}):
+            reply = await pair.request(pair.a, "POST", VAULT_LOGIN, credentials, headers)
+            assert reply.status == 400
+        for name in ("token", "approle"):
+            assert (await pair.request(pair.a, "DELETE", f"/v1/sys/auth/{name}")).status == 400
+        assert (await post(pair, f"{VAULT_TOKEN}/create-orphan", {})).status == 404
+
+
+@simulated()
+async def test_token_cannot_delegate_beyond_its_limits(pair: SimulatedPair) -> None:
+    rule = {"pattern": "tokens", "verbs": ["admin"], "effect": "deny"}
+    await pair.request(pair.a, "PUT", "/policies/childless", {"rules": [rule]})
+    childless, user = await create_token(pair, "childless"), await create_token(pair, "user")
+    limited, admin = await create_token(pair, "admin", uses=5), await create_token(pair, "admin")
+    path, descendant = f"{VAULT_TOKEN}/create", ADMIN_TOKEN
+    for depth in range(MAX_CEILINGS):
+        reply = await post(pair, path, {"policies": f"role{depth}"}, descendant)
+        descendant = reply.json["auth"]["client_token"]
+    assert (await post(pair, path, {}, limited["token"])).status == 403
+    async with expect_no_change(pair):
+        assert (await post(pair, path, {}, descendant)).status == 403
+        assert (await post(pair, path, {}, childless["token"])).status == 403
+        assert (await post(pair, path, {"policies": "admin"}, user["token"])).status == 400
+        reply = await post(pair, "/tokens/adopt", {"accessor": "file:ops"}, admin["token"])
+        assert reply.status == 403
+
+
+@simulated(is_started=False)
+async def test_static_token_cannot_adopt_a_token_with_more_permissions(pair: SimulatedPair) -> None:
+    for node in pair.nodes:
+        pair.write_tokens(node, {"ana": "issuer"})
+    await pair.start()
+    rule = {"pattern": "tokens", "verbs": ["admin"]}
+    await pair.request(pair.a, "PUT", "/policies/issuer", {"rules": [rule]})
+    body = {"accessor": "file:ops"}
+    await create_token(pair, "issuer")
+    assert (await post(pair, "/tokens/adopt", body, "ana")).json["tokens"] == 1
+    await create_token(pair, "admin")
+    async with expect_no_change(pair):
+        assert (await post(pair, "/tokens/adopt", body, "ana")).status == 403
+
+
+@simulated(is_started=False)
+async def test_expired_revoked_or_fixed_token_cannot_be_renewed(pair: SimulatedPair) -> None:
+    clocks = pair.freeze_cluster_time()
+    await pair.start()
+    expired = await create_token(pair, "user", ttl_ms=HOUR_MS, renewable=True)
+    revoked = await create_token(pair, "user", ttl_ms=2 * HOUR_MS, renewable=True)
+    fixed = await create_token(pair, "user", ttl_ms=2 * HOUR_MS)
+    assert (await post(pair, f"{VAULT_TOKEN}/revoke-accessor", revoked)).status == 204
+    async with expect_no_change(pair):
+        for path in ("/tokens/self/renew", f"{VAULT_TOKEN}/renew-self"):
+            assert (await post(pair, path, {}, fixed["token"])).status == 400
+    clocks.elapsed_ms += HOUR_MS
+    statuses = {"lookup": 403, "lookup-accessor": 400, "renew": 400, "renew-accessor": 400}
+    for token in (expired, revoked):
+        for action, status in statuses.items():
+            assert (await post(pair, f"{VAULT_TOKEN}/{action}", token)).status == status, action
+        assert (await post(pair, f"{VAULT_TOKEN}/renew-self", {}, token["token"])).status == 403
+    accessors = await pair.get(pair.a, f"{VAULT_TOKEN}/accessors")
+    assert accessors.json["data"]["keys"] == [fixed["accessor"]]
+
+
+@simulated()
+async def test_token_cannot_outlive_a_revocation_that_is_in_flight(pair: SimulatedPair) -> None:
+    token = (await create_token(pair, "user", ttl_ms=HOUR_MS, renewable=True))["token"]
+    pair.partition(pair.a, pair.b)
+    requests = []
+    for method, path in (
+        ("DELETE", "/tokens/self"),
+        ("POST", "/tokens/self/children"),
+        ("POST", "/tokens/self/renew"),
+    ):
+        requests.append(asyncio.create_task(pair.request(pair.a, method, path, token=token)))
+        await asyncio.sleep(0.02)
+    assert not requests[0].done()
+    pair.loop.net.heal()
+    assert [reply.status for reply in await asyncio.gather(*requests)] == [200, 401, 401]
+    assert (await pair.get(pair.a, "/tokens")).json["tokens"] == []
+
+
+@simulated()
+async def test_login_fails_behind_the_removal_of_its_credentials(pair: SimulatedPair) -> None:
+    for method, path in (
+        ("POST", f"{VAULT_ROLE}/secret-id/destroy"),
+        ("POST", f"{VAULT_ROLE}/role-id"),
+        ("DELETE", VAULT_ROLE),
+    ):
+        credentials = await create_approle(pair)
+        pair.partition(pair.a, pair.b)
+        body = {**credentials, "role_id": "new"}
+        removal = asyncio.create_task(pair.request(pair.a, method, path, body))
+        await asyncio.sleep(0.02)
+        login = asyncio.create_task(post(pair, "/login", credentials, ""))
+        await asyncio.sleep(0.02)
+        assert not removal.done()
+        pair.loop.net.heal()
+        assert ((await removal).status, (await login).status) == (204, 401), path
+    assert (await pair.get(pair.a, "/tokens")).json["tokens"] == []
+
+
+@simulated()
+async def test_secret_id_cannot_be_reached_through_another_approle(pair: SimulatedPair) -> None:
+    await create_approle(pair)
+    credentials = await create_approle(pair, "other", secret_id_uses=1)
+    [row] = (await pair.get(pair.a, "/approles/other/secret-ids")).json["secret_ids"]
+    for action in ("lookup", "destroy"):
+        assert (await post(pair, f"{VAULT_ROLE}/secret-id/{action}", credentials)).status == 204
+        body = {"secret_id_accessor": row["accessor"]}
+        assert (await post(pair, f"{VAULT_ROLE}/secret-id-accessor/{action}", body)).status == 404
+    for name in ("ci", "missing"):
+        path, body = f"/approles/{name}/secret-ids", {"accessor": row["accessor"]}
+        assert (await pair.request(pair.a, "DELETE", path, body)).status == 404
+    assert (await post(pair, VAULT_LOGIN, credentials, "")).status == 200
+
+
+@simulated(is_started=False)
+async def test_only_expired_secret_ids_make_room_at_the_limit(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(approle_registry, "MAX_SECRET_IDS", 2)
+    clocks = pair.freeze_cluster_time()
+    await pair.start()
+    credentials, path = await create_approle(pair), "/approles/ci/secret-ids"
+    assert (await post(pair, path, {"ttl_ms": HOUR_MS})).status == 200
+    async with expect_no_change(pair):
+        assert (await post(pair, path, {})).status == 507
+    clocks.elapsed_ms += HOUR_MS
+    assert [(await post(pair, path, {})).status for _ in range(2)] == [200, 507]
+    assert (await post(pair, "/login", credentials, "")).status == 200
+
+
+@simulated()
+async def test_client_that_tries_many_role_ids_is_throttled(pair: SimulatedPair) -> None:
+    credentials = await create_approle(pair)
+    statuses = [
+        (await post(pair, "/login", {**credentials, "role_id": str(number)}, "")).status
+        for number in range(MAX_INVALID + 1)
+    ]
+    assert statuses == [401] * MAX_INVALID + [429]
+    assert (await post(pair, "/login", credentials, "")).status == 200
+    assert credentials["secret_id"] not in str(pair.audit_entries(pair.a))
+
+
+@simulated()
+async def test_terraform_needs_a_token_as_its_password(pair: SimulatedPair) -> None:
+    for credentials, status in (
+        (base64.b64encode(b"any:ops").decode(), 404),  # The state does not exist.
+        (base64.b64encode(b"ops").decode(), 401),
+        (base64.b64encode(b"\xff:ops").decode(), 401),
+        ("any:ops", 401),
+    ):
+        reply = await pair.get(pair.a, "/terraform/app", {"Authorization": f"Basic {credentials}"})
+        assert reply.status == status, credentials
+
+
+@simulated(has_witness=True)
+async def test_admin_token_does_not_replace_a_peer_certificate(pair: SimulatedPair) -> None:
+    headers = {"Connection": "Upgrade", "Upgrade": UPGRADE}
+    for host, path in ((pair.b, PEER_PATH), (pair.witness, WITNESS_PATH)):
+        assert (await pair.get(host, path, headers)).status == 403
+    assert await pair.find_ready_primary() is pair.a
