@@ -312,9 +312,14 @@ class SegmentLog(Generic[T]):
         return True
 
     async def force_sync(self) -> None:
-        """Sync the open segment to disk, regardless of the `fsync` setting."""
+        """Sync the reported records without waiting for the interval. NEVER still does not sync.
+
+        Raise OSError if the log has halted, so that the caller deletes nothing that they replace.
+        """
         if self._fsync is not ALWAYS:
             await self._sync_now()
+        if self._halted:
+            raise OSError(errno.EIO, "the log has halted, so its latest records may be lost")
 
     async def delete(self, segment: int, remove: Callable[[Path], None] | None = None) -> None:
         """Delete a closed segment, or pass its path to `remove`. The open segment is kept."""
@@ -543,6 +548,8 @@ class SegmentLog(Generic[T]):
 
     def _report(self, batch: list[tuple[bytes, T]], crc: int) -> None:
         """Update the segment's size and CRC, and report a stored batch to `on_durable`."""
+        if self._halted:  # A sync of earlier records can fail while this batch is in flight.
+            return
         segment = self._segment
         offset = start = self.sizes[segment]
         written = []
@@ -620,6 +627,8 @@ class SegmentLog(Generic[T]):
         """Truncate the open segment to its last reported byte and close it."""
         if self._file is None:
             return
+        if self._fsync is INTERVAL:  # The periodic sync covers only the open segment.
+            await self._sync_now()
         file, self._file = self._file, None
         good_size = self.sizes[self._segment]
         # Truncation is not needed for safety, because the batch is written again and a duplicate
