@@ -110,6 +110,8 @@ class Sink:
         is_intact = False
         while not is_intact:
             with self.mutex:
+                if self._needs_truncate:  # A direct write has failed since the caller's `append`.
+                    return False
                 fd, written = self._fd, self._written_bytes
             try:
                 if written:
@@ -154,7 +156,8 @@ class Sink:
     def _mark_durable(self, written: int) -> None:
         self._durable_bytes += written
         del self._unsynced[:written]
-        self._written_bytes -= written
+        # A direct write that fails during the fsync has already reset the count.
+        self._written_bytes = max(0, self._written_bytes - written)
 
     def _record_failure(self, e: OSError) -> None:
         self.failure = f"{self.path}: {e.strerror or e}"

@@ -62,6 +62,8 @@ class SinkWorker:
 
     def put(self, line: bytes, end: ChainEnd, urgency: FlushUrgency) -> None:
         """Queue encoded lines. `end` identifies the last of them."""
+        if self.abandoned:  # No thread would ever take the lines.
+            return
         with self._condition:
             self._lines.append(line)
             self._queued_bytes += len(line)
@@ -118,6 +120,8 @@ class SinkWorker:
         with self._condition:
             self.abandoned = True
             self._lines.clear()
+            # The thread may take the empty queue once more, which must not advance `written`.
+            self._queued_bytes, self._queued_end = 0, self.written
             self._condition.notify()
 
     def stop(self) -> None:

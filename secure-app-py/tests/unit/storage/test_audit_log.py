@@ -8,19 +8,21 @@ thread. An anchor is a signed checkpoint that is stored outside the log.
 from __future__ import annotations
 
 import asyncio
+import errno
 import hashlib
 import os
 import stat
 import sys
 import threading
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder, VerifyCode, verify
-from secure_store.storage import audit_files, audit_worker
+from secure_store.storage import audit_files, audit_log, audit_worker
 from secure_store.storage.anchors import AnchorError, AnchorFile, read_anchors
 from secure_store.storage.audit_archive import archive, read_start_marker
 from secure_store.storage.audit_files import Sink, raw_lines, read_entries, segments
@@ -566,3 +568,69 @@ async def test_changed_line_endings_and_encoding_are_not_reported_as_edit(
     assert (result.code, result.was_reformatted, result.entries) == (VerifyCode.OK, True, 2)
     path.write_bytes(save(raw.replace(b"one", b"eno")))
     assert verify_file(keyring, path) is VerifyCode.EDIT
+
+
+def full_disk():
+    def write(*_: object) -> int:  # A `Mock` would keep the view of the sink's buffer alive.
+        raise OSError(errno.ENOSPC, "injected")
+
+    return mock.patch.object(os, "write", write)
+
+
+def test_direct_write_that_fails_during_a_sync_does_not_corrupt_the_file(tmp_path) -> None:
+    sink = Sink(tmp_path / "audit.log")
+    assert sink.append(b"first\n")
+    sync = mock.Mock(side_effect=lambda _: sink.append(b"second\n"))
+    with full_disk(), mock.patch.object(audit_files, "sync", sync):
+        assert sink.sync()
+    assert sink.append(b"third\n")
+    assert sink.sync()
+    sink.close()
+    assert sink.path.read_bytes() == b"first\nsecond\nthird\n"
+
+
+def test_direct_write_that_fails_before_a_sync_fails_that_sync(tmp_path) -> None:
+    """The retry truncates the first line too, so that line must not count as durable."""
+    sink = Sink(tmp_path / "audit.log")
+    assert sink.append(b"first\n")
+    with full_disk():
+        assert not sink.append(b"second\n")
+    assert not sink.sync()
+    assert sink.failure
+    assert sink.append(b"")
+    assert sink.sync()
+    sink.close()
+    assert sink.path.read_bytes() == b"first\nsecond\n"
+
+
+async def test_abandoned_sink_buffers_nothing_and_catches_up_at_start(
+    keyring, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(audit_log, "MAX_BACKLOG_BYTES", 0)
+    paths = tmp_path / "a.log", tmp_path / "b.log"
+    log = open_log(keyring, *paths)
+    worker = log._workers[0]
+    with worker.sink.mutex:  # The sink's thread hangs.
+        await append_entry(log, "first")
+        assert worker.abandoned
+        await append_entry(log, "second")
+        backlog_bytes = worker.backlog_bytes
+    log.stop()
+    assert backlog_bytes == 0
+    assert worker.durable[0] == 0, "discarded lines must not count as durable"
+    open_log(keyring, *paths).stop()
+    assert paths[0].read_bytes() == paths[1].read_bytes()
+    assert len(read_entries(paths[0], 0, 10)) == 2
+
+
+async def test_stop_on_a_full_disk_does_not_confirm_unwritten_entries(keyring, tmp_path) -> None:
+    log = open_log(keyring, tmp_path / "audit.log")
+    await append_entry(log, "first")
+    with full_disk():
+        entry = append_entry(log, "second")
+        log.stop()
+    with pytest.raises(AuditUnavailableError):
+        await entry
+    assert not log._workers[0].thread.is_alive()
+    assert log.seq == 1
+    assert verify_file(keyring, tmp_path / "audit.log") is VerifyCode.OK
