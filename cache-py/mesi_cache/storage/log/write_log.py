@@ -68,6 +68,7 @@ class WriteLog:
         self._file = self._create(self._segment_number)
         self._next_file: FileIO | None = None  # Created by `prepare`, and taken by `rotate`.
         self._unsynced: list[FileIO] = []  # Rotated segments that still need a final sync.
+        self._sync_error: OSError | None = None  # The error of the first failed `sync`.
         self._backlog = bytearray()  # Did not fit on the full disk. It may begin inside a frame.
         self.size = 0  # Of the current segment, including the backlog.
         # The offset at which the current segment begins, and the one up to which the operating
@@ -130,7 +131,21 @@ class WriteLog:
         return not self._backlog
 
     def sync(self) -> None:
-        """Make everything that was appended so far durable, in all segments."""
+        """Make everything that was appended so far durable, in all segments.
+
+        Raises:
+            OSError: This sync or an earlier one has failed. The kernel may have dropped the dirty
+                pages, so a later fsync can succeed without storing them.
+        """
+        if self._sync_error is not None:
+            raise self._sync_error
+        try:
+            self._sync_segments()
+        except OSError as e:
+            self._sync_error = e
+            raise
+
+    def _sync_segments(self) -> None:
         offset = self.written_offset
         file, rotated = self._file, self._unsynced[:]
         for segment in rotated:

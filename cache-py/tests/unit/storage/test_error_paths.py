@@ -78,6 +78,18 @@ def test_failed_write_or_sync_does_not_advance_the_progress(tmp_path: Path) -> N
     assert read_progress(tmp_path) == progress
 
 
+def test_sync_after_a_failed_sync_does_not_report_success(tmp_path: Path) -> None:
+    """A checkpoint's sync can be queued behind the failed one, and end before the node halts."""
+    with closing(filled_log(tmp_path)) as log:
+        log.append(ENTRIES)
+        progress = read_progress(tmp_path)
+        with failing(files, "sync", errno.EIO), pytest.raises(OSError, match="injected"):
+            log.sync()
+        with pytest.raises(OSError, match="injected"):
+            log.sync()
+    assert read_progress(tmp_path) == progress
+
+
 def test_failed_creation_of_a_segment_can_be_retried(tmp_path: Path) -> None:
     with closing(filled_log(tmp_path)) as log:
         with (
