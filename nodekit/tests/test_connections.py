@@ -341,3 +341,18 @@ async def test_drained_applies_backpressure_and_reports_closure() -> None:
         one.up[0].stream.pause_writing()
         two.up[0].stream.abort()
         assert not await one.up[0].drained()
+
+
+async def test_disconnect_during_the_handshake_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = Peer("one"), Peer("two")
+    send = FrameStream.send
+
+    def abort_once(stream: FrameStream, _: bytes) -> None:
+        monkeypatch.setattr(FrameStream, "send", send)
+        stream.abort()
+
+    monkeypatch.setattr(FrameStream, "send", abort_once)
+    async with pair(one, two):
+        await wait_until(lambda: one.up and two.up)
+        assert FrameStream.send is send
+        assert not any((one.down, two.down, one.rejections))

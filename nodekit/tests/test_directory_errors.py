@@ -13,10 +13,12 @@ import pytest
 from click.testing import CliRunner
 
 from nodekit.config.settings import ConfigError
+from nodekit.lifecycle import gate
 from nodekit.lifecycle.disk.copy_hint import CopyHint
 from nodekit.lifecycle.disk.file_watch import is_lost
 from nodekit.lifecycle.doctor import Findings, run_doctor
 from nodekit.lifecycle.facts import Condition, Inspection
+from nodekit.lifecycle.lifecycle import Lifecycle
 from nodekit.lifecycle.record import Record, read_record, write_record
 from nodekit.lifecycle.saver import Saver
 from nodekit.system import files
@@ -119,3 +121,23 @@ def test_old_sqlite_is_rejected() -> None:
     require_sqlite(major, minor)
     with pytest.raises(ConfigError):
         require_sqlite(major, minor + 1)
+
+
+async def test_gate_stays_closed_until_the_directory_is_readable(tmp_path, monkeypatch) -> None:
+    for name in ("QUIET_START_S", "MIN_INSPECTION_INTERVAL_S", "INSPECTION_PAUSE_FACTOR"):
+        monkeypatch.setattr(gate, name, 0)
+    monkeypatch.setattr(gate, "systemd", mock.Mock())
+    lifecycle = Lifecycle(tmp_path, "service", "a", find_missing_proof=lambda *_: None)
+    inspect = mock.Mock(
+        side_effect=OSError(errno.EMFILE, "injected"), return_value=Inspection(Condition.INTACT)
+    )
+
+    async def listen() -> None:
+        assert lifecycle.condition is Condition.UNREADABLE
+        assert "injected" in lifecycle.not_ready_reason
+        inspect.side_effect = None
+
+    assert await gate.wait_until_usable(
+        lifecycle, inspect, mock.AsyncMock(), stop_event=asyncio.Event(), listen=listen
+    )
+    assert lifecycle.condition is Condition.INTACT

@@ -344,3 +344,30 @@ async def test_admin_token_does_not_replace_a_peer_certificate(pair: SimulatedPa
     for host, path in ((pair.b, PEER_PATH), (pair.witness, WITNESS_PATH)):
         assert (await pair.get(host, path, headers)).status == 403
     assert await pair.find_ready_primary() is pair.a
+
+
+@simulated()
+async def test_revocation_that_a_restart_left_undecided_is_honored(pair: SimulatedPair) -> None:
+    revoked, valid = [(await create_token(pair, "user"))["token"] for _ in range(2)]
+    await asyncio.sleep(5)  # The tables contain the tokens by now.
+    assert (await pair.request(pair.a, "DELETE", "/tokens/self", token=revoked)).status == 200
+    pair.b.pause()
+    pair.a.kill()
+    pair.a.start()
+    await pair.until_listening(pair.a)
+    assert (await pair.request(pair.a, "GET", "/whoami", token=valid)).status == 200
+    assert (await pair.request(pair.a, "GET", "/whoami", token=revoked)).status == 401
+    pair.b.resume()
+
+
+@simulated()
+async def test_renewal_by_an_admin_fails_behind_a_revocation(pair: SimulatedPair) -> None:
+    token = await create_token(pair, "user", ttl_ms=HOUR_MS, renewable=True)
+    pair.partition(pair.a, pair.b)
+    requests = []
+    for action in ("revoke", "renew"):
+        requests.append(asyncio.create_task(post(pair, f"{VAULT_TOKEN}/{action}-accessor", token)))
+        await asyncio.sleep(0.02)
+    pair.loop.net.heal()
+    assert [reply.status for reply in await asyncio.gather(*requests)] == [204, 403]
+    assert (await pair.get(pair.a, "/tokens")).json["tokens"] == []

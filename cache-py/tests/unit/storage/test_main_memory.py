@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from itertools import cycle
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -21,12 +22,20 @@ from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
 from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.integrity.examination import examine
 from mesi_cache.storage.log.log_reader import read_log
 from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.records import checkpoints
+from mesi_cache.storage.records import checkpoints, transfer
 from mesi_cache.storage.records.checkpoints import SaveInputs
-from mesi_cache.storage.store import EXPIRY_GRACE_MS, SWEEP_BATCH_SIZE, LoadResult, LogStart
+from mesi_cache.storage.store import (
+    EXPIRY_GRACE_MS,
+    SWEEP_BATCH_SIZE,
+    LoadResult,
+    LogStart,
+    StoreUnavailableError,
+)
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.system import files
 
 
@@ -494,3 +503,56 @@ async def test_deleted_keys_and_their_idempotency_keys_stay_deleted_after_a_cras
     assert [await running.load(key) for key in ("kept", "moved")] == [Record(b"1", 1), None]
     assert [row[0] for row in running.memory.restored.idempotency_rows] == ["kept"]
     await running.crash()
+
+
+async def test_failed_load_is_not_cached_as_a_missing_key(tmp_path: Path) -> None:
+    first = RunningMemory(_config(tmp_path))
+    first.memory.append([_entry(1)])
+    await first.memory.checkpoints.empty_log()
+    await first.crash()
+    second, error = RunningMemory(_config(tmp_path)), StoreUnavailableError("busy")
+    for failure in ({"side_effect": error}, {"return_value": [error]}):
+        with mock.patch.object(second.memory.store, "load", **failure):
+            assert await second.load("k") is error
+            assert await second.memory.loader.peek("k") is error
+            assert await second.memory.loader.read_current(["k"]) is None
+    assert await second.load("k") == Record(b"1", 1)
+    await second.crash()
+
+
+async def test_import_rejects_invalid_pages_and_waits_for_space(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(transfer, "STORE_RETRY_S", 0)
+    with closing(MainMemory.open(_config(tmp_path / "source"))) as source:
+        source.append([_entry(1)])
+        cursor, last_uses = "", {}
+        while "k" not in last_uses:
+            assert cursor is not None
+            rows, cursor, last_uses = await source.transfer.export_page(cursor, lambda _: True)
+    with closing(MainMemory.open(_config(tmp_path / "target"))) as target:
+        with pytest.raises(ConfigError):
+            await target.transfer.import_page(b"invalid", {})
+        target.log.headroom_bytes = 0
+        is_needed = mock.Mock(return_value=True)
+        task = asyncio.create_task(target.transfer.import_page(rows, last_uses, is_needed))
+        while is_needed.call_count < 5 and not task.done():  # noqa: ASYNC110 - nothing to await
+            await asyncio.sleep(0)
+        assert not await target.transfer.has("k")
+        target.log.headroom_bytes = 1 << 20
+        await task
+        assert await target.loader.peek("k") == Record(b"1", 1)
+
+
+async def test_examination_distinguishes_damage_from_a_temporary_error(tmp_path: Path) -> None:
+    with closing(MainMemory.open(_config(tmp_path))) as memory:
+        await memory.update_membership(lambda state: state)
+        memory.append([_entry(1)])
+        await memory.checkpoints.empty_log()
+    database = tmp_path / "memory.db"
+    assert examine(tmp_path, None).inspection.condition is Condition.INTACT
+    error = OSError(errno.EMFILE, "injected")
+    with mock.patch("mesi_cache.storage.integrity.inspection.read_log", side_effect=error):
+        assert examine(tmp_path, None).inspection.condition is Condition.UNREADABLE
+    damaged = database.read_bytes()[:4096]
+    database.write_bytes(damaged)
+    assert examine(tmp_path, None).inspection.condition is Condition.DAMAGED
+    assert database.read_bytes() == damaged

@@ -214,3 +214,16 @@ async def test_write_is_not_acknowledged_if_the_repair_fails(tmp_path: Path, has
     store._database.close_files()
     assert isinstance(result, StoreFailedError)
     assert results.empty()
+
+
+async def test_stop_on_a_full_disk_acknowledges_nothing(tmp_path: Path) -> None:
+    store = Store.open(tmp_path, OWNER)
+    on_durable, is_full = mock.Mock(), asyncio.Event()
+    with mock.patch.object(store._database, "commit", side_effect=DiskFullError("injected")):
+        store.start(on_durable, mock.Mock(), lambda _: is_full.set())
+        store.submit(Persist(seq=1, entries=(entry(1, 1),)))
+        await is_full.wait()
+        await store.close()
+    store._database.close_files()
+    on_durable.assert_not_called()
+    assert not load_store(tmp_path).restored.entries

@@ -103,3 +103,17 @@ async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
         node1.peers.connect({2: ("127.0.0.1:1",)})
         # A report may precede the result of the first connection attempt.
         await until(lambda: {2: "127.0.0.1:1 (connection refused)"} in node1.unreachable_reports)
+
+
+async def test_revoked_link_is_closed_and_its_late_messages_are_ignored() -> None:
+    node1, node2 = Endpoint(1), Endpoint(2)
+    async with node1.serving(), node2.serving():
+        node1.peers.connect({2: (node2.address,)})
+        await until(lambda: node1.peers.connected)
+        link = node2.peers._links.incoming[1]
+        node2.peers.revoke_links(lambda _: True)
+        node2.peers._on_batch(link, [append_entries(1, 2, 1)])
+        node2.peers.revoke_links(lambda _: False)
+        node2.peers._on_batch(link, [append_entries(1, 2, 2)])
+        await until(link.stream.closed.done)
+    assert node2.received == [append_entries(1, 2, 1)]

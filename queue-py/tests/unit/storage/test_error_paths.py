@@ -270,3 +270,50 @@ async def test_recovery_does_not_treat_a_temporary_error_as_damage(tmp_path, tar
     with failing(target, name, errno.EMFILE), pytest.raises(OSError, match="files"):
         recover(tmp_path)
     assert recover(tmp_path).from_snapshot == 2
+
+
+@pytest.mark.parametrize("fsync", Fsync)
+async def test_compaction_on_a_full_disk_waits_without_halting(tmp_path, fsync) -> None:
+    harness = await filled_store(tmp_path)
+    store, bodies = harness.store, await harness.bodies(1)
+    store.log._fsync, store.log._on_halt = fsync, mock.Mock()
+    await store.flush()
+    with failing(segments, "write_all", errno.ENOSPC) as write:
+        compaction = asyncio.create_task(store.compact())
+        await harness.wait_until(lambda: write.call_count > 1)
+        await store.log.force_sync()
+        assert 1 in list_segments(tmp_path)
+    await compaction
+    await store.close()
+    store.log._on_halt.assert_not_called()
+    assert 1 not in list_segments(tmp_path)
+    await harness.open()
+    assert await harness.bodies(1) == bodies
+    await harness.store.close()
+
+
+@pytest.mark.parametrize("step", ["read", "force_sync", "delete"])
+async def test_stop_during_compaction_loses_nothing(tmp_path: Path, step: str) -> None:
+    harness = await filled_store(tmp_path)
+    bodies = await harness.bodies(1)
+    with (
+        mock.patch.object(harness.store.log, step, side_effect=asyncio.CancelledError),
+        pytest.raises(asyncio.CancelledError),
+    ):
+        await harness.store.compact()
+    await harness.store.close()
+    await harness.open()
+    assert harness.store.states[1].status is ReplicaStatus.VOTER
+    assert await harness.bodies(1) == bodies
+    await harness.store.close()
+
+
+async def test_failed_write_of_the_end_file_is_not_damage(tmp_path: Path) -> None:
+    harness = await filled_store(tmp_path)
+    with failing(harness.store.log._extent._end_file, "write", errno.ENOSPC) as write:
+        harness.persist(puts(1, 5, 1))
+        await harness.wait_durable()
+    await harness.store.close()
+    write.assert_called()
+    recovered = recover(tmp_path)
+    assert (recovered.states[1].status, recovered.index.count()) == (ReplicaStatus.VOTER, 3)
