@@ -318,6 +318,10 @@ class SegmentLog(Generic[T]):
         """
         if self._fsync is not ALWAYS:
             await self._sync_now()
+        self.raise_if_halted()
+
+    def raise_if_halted(self) -> None:
+        """Raise OSError if the log has halted."""
         if self._halted:
             raise OSError(errno.EIO, "the log has halted, so its latest records may be lost")
 

@@ -128,12 +128,14 @@ class Store:
         self._index = recovered.index
         self._clock = recovered.clock
         self._on_durable = on_durable
+        self._on_halt = on_halt
+        self._flushes: list[asyncio.Future[None]] = []  # One for each waiting call of `flush`.
         self.log: SegmentLog[_AppendToken] = SegmentLog(
             directory,
             segment_bytes=segment_bytes,
             fsync=fsync,
             on_durable=self._on_written,
-            on_halt=on_halt,
+            on_halt=self._on_log_halted,
             on_blocked=on_blocked,
         )
         self._frames = _FrameCache(_FRAME_CACHE_BYTES)
@@ -405,11 +407,27 @@ class Store:
         return frames
 
     async def flush(self) -> None:
-        """Wait until all records appended so far are durable and indexed."""
+        """Wait until all records appended so far are durable and indexed.
+
+        Raises:
+            OSError: The log has halted.
+        """
+        self.log.raise_if_halted()
         flushed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # Records are reported in order, so repeating the latest clock record acts as a barrier.
         self.log.append(encode(self._clock), _AppendToken(0, waiting=flushed))
-        await flushed
+        self._flushes.append(flushed)
+        try:
+            await flushed
+        finally:
+            self._flushes.remove(flushed)
+        self.log.raise_if_halted()
+
+    def _on_log_halted(self, reason: str) -> None:
+        self._on_halt(reason)
+        for flushed in self._flushes:
+            if not flushed.done():
+                flushed.set_result(None)
 
     def probe(self) -> None:
         """Append a record without effect, in order to measure the disk."""

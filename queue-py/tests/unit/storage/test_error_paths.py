@@ -22,6 +22,7 @@ from message_queue.storage import log as log_module
 from message_queue.storage.log import Fsync, SegmentLog
 from message_queue.storage.recovery import recover
 from message_queue.storage.segments import LogFrame, list_segments, segment_path
+from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.system import files
 from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
 
@@ -317,3 +318,22 @@ async def test_failed_write_of_the_end_file_is_not_damage(tmp_path: Path) -> Non
     write.assert_called()
     recovered = recover(tmp_path)
     assert (recovered.states[1].status, recovered.index.count()) == (ReplicaStatus.VOTER, 3)
+
+
+async def test_flush_raises_once_the_log_has_halted(tmp_path: Path) -> None:
+    """A starting node waits for `flush`, and must exit instead of waiting forever."""
+    reasons = []
+    store = await Store.open(
+        tmp_path,
+        segment_bytes=1 << 20,
+        fsync=Fsync.ALWAYS,
+        on_durable=lambda _: None,
+        on_halt=reasons.append,
+        on_blocked=lambda _: None,
+    )
+    asyncio.get_running_loop().call_soon(store.log.halt, "the disk has failed")
+    for _ in ("while waiting", "afterward"):
+        with pytest.raises(OSError, match="halted"):
+            await store.flush()
+    assert reasons == ["the disk has failed"]
+    await store.close()
