@@ -89,6 +89,12 @@ def test_signal_without_running_command_cancels_main() -> None:
     assert subprocesses.run(main) == 128 + signal.SIGINT
 
 
+def test_descendants_include_every_generation_and_no_other_process() -> None:
+    parents = {13: 12, 12: 11, 11: 10, 10: 1, 20: 1, 21: 20}
+    table = {pid: (parent, "start time") for pid, parent in parents.items()}
+    assert supervisor.with_descendants([10, 99], table) == [10, 11, 12, 13]
+
+
 def test_cancellation_kills_all_descendants() -> None:
     async def main(runner: subprocesses.CommandRunner) -> int:
         connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = (
