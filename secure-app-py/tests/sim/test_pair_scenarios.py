@@ -241,6 +241,15 @@ async def test_empty_node_with_pinned_peer_reports_no_missing_state(pair: Simula
 
 
 @simulated()
+async def test_acknowledged_write_survives_power_loss_on_both_nodes(pair: SimulatedPair) -> None:
+    for value in range(3):
+        assert (await pair.set(pair.a, "k", value)).status == 200
+        for node in pair.nodes:
+            node.kill(loses_power=True)
+        assert await pair.read(await pair.start(), "k") == value
+
+
+@simulated()
 async def test_entries_survive_power_loss_within_their_bounds(pair: SimulatedPair) -> None:
     """A denial is durable before its response, and reads within 0.1 s, with one fsync for all."""
     a = pair.a

@@ -114,6 +114,21 @@ async def test_descendants_of_a_suspended_token_cannot_be_adopted(pair: Simulate
     assert "write" in await get_verbs(pair, pair.a, child)
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+@simulated()
+async def test_adoption_restores_no_permission_that_the_parent_has_lost(
+    pair: SimulatedPair, is_removed: bool
+) -> None:
+    child = await create_child(pair)
+    set_lead(pair, pair.a, "user")
+    if is_removed:
+        set_lead(pair, pair.a, None)
+    assert await get_verbs(pair, pair.a, child) == READ_ONLY
+    reply = await pair.request(pair.a, "POST", "/tokens/adopt", {"accessor": "file:lead"})
+    assert (reply.status, reply.json["tokens"]) == (200, 1)
+    assert await get_verbs(pair, pair.a, child) == READ_ONLY
+
+
 @simulated()
 async def test_unusable_tokens_file_is_reported_until_it_is_repaired(pair: SimulatedPair) -> None:
     async def warnings() -> list[str]:

@@ -77,6 +77,13 @@ def test_edited_line_is_reported_as_edit() -> None:
     assert (result.code, result.seq) == (VerifyCode.EDIT, 5)
 
 
+def test_line_from_another_log_with_the_same_key_is_reported_as_edit() -> None:
+    lines = make_chain(6)
+    lines[2] = make_chain(6, who="demo:user")[2]
+    result = verify_lines(lines)
+    assert (result.code, result.seq) == (VerifyCode.EDIT, 3)
+
+
 def test_removed_line_is_reported_as_deletion() -> None:
     for removed_seq in (1, 5, 9):
         lines = make_chain(10)
