@@ -1,4 +1,4 @@
-"""Simulations of a backup during which a topic's pending copies reach their queue."""
+"""Simulations of a backup during which messages and a topic's pending copies move."""
 
 from __future__ import annotations
 
@@ -86,5 +86,38 @@ def test_copy_that_becomes_a_dead_letter_during_the_last_pass_is_saved(
         assert queued == list(range(queued[0], 20))
         # Nothing is missing. Guarantee 13 allows a new dead letter to appear in both queues.
         assert 0 < queued[0] <= len(dead)
+
+    simulate(1, tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_redriven", [False, True], ids=["dead_letter", "redrive"])
+def test_message_that_moves_to_an_already_read_partition_is_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_redriven: bool
+) -> None:
+    queue, dead = (FIRST, LAST) if is_redriven else (LAST, FIRST)
+
+    async def scenario(world: World) -> None:
+        read = BodyReader.read
+
+        async def fail_delivery() -> None:
+            await world.request("GET", f"/consume?queue={queue}&visibility_ms=1")
+            await world.sleep(1.5)
+
+        async def move_and_read(reader: BodyReader, lsns: list[int]) -> object:
+            if reader.machine.partition == partition_of(MIDDLE):
+                monkeypatch.setattr(BodyReader, "read", read)
+                if is_redriven:
+                    await world.request("POST", f"/queues/{queue}/redrive")
+                else:
+                    await fail_delivery()
+            return await read(reader, lsns)
+
+        await world.request("PUT", f"/queues/{queue}", {"max_deliveries": 1, "dead_letter": dead})
+        await world.produce(queue, 1)
+        await world.produce(MIDDLE, 1)
+        if is_redriven:
+            await fail_delivery()
+        monkeypatch.setattr(BodyReader, "read", move_and_read)
+        assert [record.queue for record in await back_up(world)] == [MIDDLE, FIRST]
 
     simulate(1, tmp_path, scenario)

@@ -182,6 +182,8 @@ def test_blocking_handler_keeps_its_lease(tmp_path: Path) -> None:
 
         await world.produce("jobs", 3)
         program.run(work())
+        await world.sleep(0.5)
+        assert processed == {0: 1}, "the program that blocks must hold a message"
         other_consumer = world.program()
         other_consumer.run(work())  # This consumer would receive any message whose lease expired.
         await world.sleep(17)

@@ -326,6 +326,15 @@ def test_required_lists_are_present_when_empty(sqs: Any) -> None:
     assert sqs.list_dead_letter_source_queues(QueueUrl=url)["queueUrls"] == []
 
 
+def test_fifo_group_has_one_consumer_at_a_time(sqs: Any) -> None:
+    attributes = {"FifoQueue": "true", "ContentBasedDeduplication": "true"}
+    url = sqs.create_queue(QueueName="exclusive.fifo", Attributes=attributes)["QueueUrl"]
+    for body, group in (("a1", "a"), ("a2", "a"), ("b1", "b")):
+        sqs.send_message(QueueUrl=url, MessageBody=body, MessageGroupId=group)
+    received = [sqs.receive_message(QueueUrl=url)["Messages"][0]["Body"] for _ in range(2)]
+    assert received == ["a1", "b1"]
+
+
 def test_full_queue_throttles_senders(cluster: Cluster) -> None:
     sqs = sqs_client(cluster.urls[0], config=Config(retries={"total_max_attempts": 1}))
     native_request(f"{cluster.urls[0]}/queues/full", {"max_length": 1}, "PUT")
