@@ -95,6 +95,19 @@ async def test_result_computed_before_invalidation_is_not_cached(pair: list[Cach
         assert source.calls == 2
 
 
+async def test_invalidated_computation_leaves_no_result(pair: list[CacheNode]) -> None:
+    source = Source()
+    load = pair[0].memoize()(source.load)
+    source.proceed.clear()
+    earlier_call = asyncio.ensure_future(load("x"))
+    await source.started.wait()
+    source.value = "second"
+    await load.invalidate("x")
+    source.proceed.set()
+    assert await earlier_call == "first"
+    assert await load("x") == "second"
+
+
 async def test_none_is_cached(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = None

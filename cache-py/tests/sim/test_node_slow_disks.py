@@ -88,6 +88,22 @@ def test_hung_disk_costs_three_seconds_after_all_disks_were_slow(tmp_path: Path,
     simulate(tmp_path, script)
 
 
+def test_single_node_with_hung_disk_responds_within_five_seconds(tmp_path: Path) -> None:
+    """A single node sends no heartbeats, so each request has to start the timer itself."""
+
+    async def script(cluster: Servers) -> None:
+        [host] = await cluster.start(1, "--write_policy=through")
+        host.hang_disk()
+        for number in range(4):
+            started_s = cluster.loop.time()
+            status, _ = await cluster.request(host, "/write", {"key": f"k{number}", "value": 1})
+            assert cluster.loop.time() - started_s < 5
+            assert status == 503
+        end_fault(host)
+
+    simulate(tmp_path, script)
+
+
 def test_member_that_restarts_with_an_unsaved_view_loses_nothing(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3, "--fsync=always"), Dataset(cluster)
