@@ -26,6 +26,7 @@ from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.records.transfer import KeyTransfer
+from mesi_cache.vendor.nodekit.peers.connections import PeerLinks
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -152,7 +153,18 @@ def test_members_that_joined_find_each_other_after_moving_together(
     workers.run(main, seed=1)
 
 
-def test_copied_data_directory_is_rejected(workers: Workers, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_reports", [True, False])
+def test_copied_data_directory_is_rejected(
+    workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_reports: bool
+) -> None:
+    """Earlier releases send no lifecycle reports, so only their rejection reveals the copy."""
+    reason = "A copy of a data directory" if has_reports else "is already running at"
+    if not has_reports:
+        monkeypatch.setattr(
+            "mesi_cache.transport.peers.PeerLinks",
+            lambda *args, **options: PeerLinks(*args, **{**options, "lifecycle": None}),
+        )
+
     async def main(loop: StreamLoop) -> None:
         a, b = await start_cluster(workers, tmp_path, 2)
         await b.call(b.cache.set("k0", "newer"))
@@ -161,11 +173,11 @@ def test_copied_data_directory_is_rejected(workers: Workers, tmp_path: Path) -> 
         copy_node = copy.cache._member.node
         assert copy_node is not None
         await until(
-            lambda: "A copy of a data directory" in str(copy_node.not_ready_reason()),
+            lambda: reason in str(copy_node.not_ready_reason()),
             "the node is rejected",
         )
         own_key = next(key for key in KEYS if _home(copy, key) == b.cache.url)
-        with pytest.raises(CacheUnavailable, match="A copy of a data directory"):
+        with pytest.raises(CacheUnavailable, match=reason):
             await copy.call(copy.cache.get(own_key))
         assert _status(a)["peers_connected"] == ["http://127.0.0.1:2"]
         assert await a.call(a.cache.get("k0")) == "newer"

@@ -51,8 +51,12 @@ def test_value_that_expires_during_a_handover_does_not_revive_the_previous_one(
     delay_s = EXPIRY_GRACE_MS / 1000 + 10
 
     async def export_late(transfer: KeyTransfer, after: str, *args: Any) -> Any:
-        await asyncio.sleep(delay_s - asyncio.get_running_loop().time())
-        return await export_page(transfer, after, *args)
+        """Read a page at once but deliver it late, and pages with the old values first."""
+        page = await export_page(transfer, after, *args)
+        if b"main_memory" in page[0]:  # The table of the values.
+            due_s = delay_s if b"old" in page[0] else delay_s + 1
+            await asyncio.sleep(due_s - asyncio.get_running_loop().time())
+        return page
 
     async def script(cluster: Servers) -> None:
         keys = [f"key{number}" for number in range(8)]
