@@ -42,7 +42,9 @@ async def _recover(service: Service, *nodes: Node) -> None:
 async def forget_volume(name: str, production: Production, rng: Random) -> None:
     """Run a node without its volume until it is repaired, and then with the volume again."""
     service = production.services[name]
-    node = rng.choice(service.nodes)
+    # A cache node that has joined later or has moved is not repaired, and must be replaced instead
+    # (see docs/members.md). Only the first node always has its original address.
+    node = service.nodes[0] if service is production.cache else rng.choice(service.nodes)
     await service.wait_safe_to_stop(node)
     await service.stop(node)
     with _restored_afterward(service, [node]):
