@@ -1,0 +1,62 @@
+"""The start and the end of the background thread under gevent and eventlet."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+PATCHES = {
+    "gevent": "from gevent import monkey; monkey.patch_all()",
+    "eventlet": "import eventlet; eventlet.monkey_patch()",
+}
+
+
+def run_program(library, source):
+    result = subprocess.run(
+        [sys.executable, "-W", "ignore", "-c", PATCHES[library] + source],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.split()
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_busy_loop_serves_the_last_exit_handler_and_does_not_crash(library):
+    source = """
+import asyncio, atexit
+atexit.register(lambda: print(blocking.run(asyncio.sleep(0.01, "served"))))
+from nodekit.client import blocking
+
+async def wake_often():
+    while True:
+        await asyncio.sleep(0.001)
+
+pending = blocking.submit(wake_often())
+"""
+    assert run_program(library, source) == ["served"]
+
+
+def test_new_thread_imports_nothing_for_its_gevent_hub():
+    """Two threads that import gevent's event loop at the same time can deadlock."""
+    source = """
+import sys, time
+from nodekit.client.background import native_sleep, start_native_thread
+
+def use_hub():
+    before = set(sys.modules)
+    time.sleep(0.001)
+    results.append(set(sys.modules) - before)
+
+results = []
+start_native_thread(use_hub, "test")
+while not results:
+    native_sleep(0.01)
+print(len(results[0]))
+"""
+    assert run_program("gevent", source) == ["0"]
