@@ -110,16 +110,13 @@ def create(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> N
     for table in service_dir.glob("tests/mutations*.toml"):
         table.unlink()
     (workspace / "testkit" / EXERCISES_FILE.name).unlink()
-    mutation = exercise.find_mutation()
-    original = (service_dir / mutation.file).read_text(encoding="utf-8")
-    if original.count(mutation.old) != 1:
+    try:
+        mutations.apply(exercise.find_mutation(), service_dir)
+    except mutations.MutationError:
         shutil.rmtree(workspace)
         raise SystemExit(
             f"cannot create exercise {number}: the code in {exercise.directory} has changed"
-        )
-    (service_dir / mutation.file).write_text(
-        original.replace(mutation.old, mutation.new), encoding="utf-8"
-    )
+        ) from None
     python = sys.executable if sys.prefix != sys.base_prefix else "python"
     if Path(python).anchor == workspace.anchor:  # There is no relative path to another drive.
         python = os.path.relpath(python, workspace)
