@@ -42,6 +42,18 @@ pending = blocking.submit(wake_often())
     assert run_program(library, source) == ["served"]
 
 
+@pytest.mark.parametrize("library", PATCHES)
+def test_no_greenlet_runs_after_the_last_exit_handler(library):
+    source = f"""
+import atexit, {library}
+from nodekit.client.background import native_sleep, shared_loop
+
+atexit.register({library}.spawn, print, "resumed")
+shared_loop().call_soon(native_sleep, 0.2)  # The exit then has to wait for the loop.
+"""
+    assert run_program(library, source) == []
+
+
 def test_new_thread_imports_nothing_for_its_gevent_hub():
     """Two threads that import gevent's event loop at the same time can deadlock."""
     source = """
