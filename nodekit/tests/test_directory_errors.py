@@ -77,7 +77,9 @@ def test_loss_is_accepted_only_after_a_successful_salvage(tmp_path: Path) -> Non
     assert doctor(tmp_path, salvage) == 2
     assert read_record(tmp_path) == RECORD
     assert doctor(tmp_path, salvage) == 0
-    assert read_record(tmp_path).history != RECORD.history
+    record = read_record(tmp_path)
+    assert record is not None
+    assert record.history != RECORD.history
 
 
 @pytest.mark.parametrize("has_moved", [False, True])
@@ -134,7 +136,7 @@ async def test_gate_stays_closed_until_the_directory_is_readable(tmp_path, monke
 
     async def listen() -> None:
         assert lifecycle.condition is Condition.UNREADABLE
-        assert "injected" in lifecycle.not_ready_reason
+        assert "injected" in str(lifecycle.not_ready_reason)
         inspect.side_effect = None
 
     assert await gate.wait_until_usable(

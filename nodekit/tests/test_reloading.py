@@ -175,9 +175,9 @@ def test_revocation_that_cannot_be_written_is_reported(
     path = tmp_path / "tokens.json"
     create_token(path, "shop")
     error = OSError(errno.ENOSPC, "No space left on device")
-    monkeypatch.setattr(token_commands.files, "write_durably", Mock(side_effect=error))
+    monkeypatch.setattr("nodekit.system.files.write_durably", Mock(side_effect=error))
     result = run_token_command(path, "revoke", "shop")
-    assert (result.exit_code, error.strerror in result.output) == (1, True)
+    assert (result.exit_code, "No space left" in result.output) == (1, True)
 
 
 def test_token_list_omits_secret_keys(tmp_path: Path) -> None:
