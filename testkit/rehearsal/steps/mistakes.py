@@ -19,6 +19,7 @@ from testkit.rehearsal.deployment.service import POLL_S, Service
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.faults import SERVICES, delete_damaged_files
 from testkit.rehearsal.steps.step import steps_for_each
+from testkit.rehearsal.steps.store_nodes import start_new_audit_log
 
 
 @contextmanager
@@ -54,6 +55,8 @@ async def forget_volume(name: str, production: Production, rng: Random) -> None:
         await service.wait_safe_to_stop(node)
         await service.stop(node)
     await _recover(service, node)
+    if node in production.store.audit_files:
+        await start_new_audit_log(production.store, node, rng)
 
 
 async def forget_all_volumes(name: str, production: Production, rng: Random) -> None:

@@ -180,6 +180,24 @@ async def move_audit_log(production: Production, rng: Random) -> None:
     store.start(node)
 
 
+async def start_new_audit_log(store: StoreService, node: Node, rng: Random) -> None:
+    """Set aside a moved audit log, to which the node has appended with another directory's keys."""
+    log = store.audit_files[node]
+    evidence = store.directory / f"evidence-{rng.getrandbits(32):x}"
+    evidence.mkdir()
+    for path in list(log.parent.glob("audit.log*")):
+        shutil.move(path, evidence)
+
+    async def has_new_log() -> bool:
+        await store.get(node, "/status")
+        return log.exists() and log.stat().st_size > 0
+
+    await until(has_new_log, "the node to start a new audit log", poll_s=POLL_S)
+    flags = f"{_data_flags(node)} --audit_file {log}"
+    await store.run(f"secure-store audit archive {flags} --to archive --accept mistake", on=node)
+    await store.run(f"secure-store audit verify {flags}", on=node)
+
+
 async def back_up_and_restore(production: Production, rng: Random) -> None:
     """Take a backup, let the visitors change their vouchers, and restore it as a new pair."""
     store, traffic = production.store, production.traffic
