@@ -312,9 +312,10 @@ class SegmentLog(Generic[T]):
         return True
 
     async def force_sync(self) -> None:
-        """Sync the reported records without waiting for the interval. NEVER still does not sync.
+        """Sync the reported records immediately, unless the `fsync` setting is NEVER.
 
-        Raise OSError if the log has halted, so that the caller deletes nothing that they replace.
+        Raises:
+            OSError: The log has halted. The caller must then keep any older copies of the records.
         """
         if self._fsync is not ALWAYS:
             await self._sync_now()

@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import time
+from pathlib import Path
 from random import Random
 from typing import Final
 
@@ -166,6 +167,11 @@ async def repair_small_files(production: Production, rng: Random) -> None:
     await until(anchors.exists, "the node to start a new file of anchors", poll_s=POLL_S)
 
 
+def _move_log_files(log: Path, directory: Path) -> None:
+    for path in list(log.parent.glob("audit.log*")):
+        shutil.move(path, directory)
+
+
 async def move_audit_log(production: Production, rng: Random) -> None:
     """Move a node's audit log to another disk."""
     store, node = production.store, rng.choice(production.store.nodes)
@@ -174,8 +180,7 @@ async def move_audit_log(production: Production, rng: Random) -> None:
     store.workspace.mount_disk(directory)
     await store.wait_safe_to_stop(node)
     await store.stop(node)
-    for path in list(old_file.parent.glob("audit.log*")):
-        shutil.move(path, directory)
+    _move_log_files(old_file, directory)
     store.audit_files[node] = directory / "audit.log"
     store.start(node)
 
@@ -185,8 +190,7 @@ async def start_new_audit_log(store: StoreService, node: Node, rng: Random) -> N
     log = store.audit_files[node]
     evidence = store.directory / f"evidence-{rng.getrandbits(32):x}"
     evidence.mkdir()
-    for path in list(log.parent.glob("audit.log*")):
-        shutil.move(path, evidence)
+    _move_log_files(log, evidence)
 
     async def has_new_log() -> bool:
         await store.get(node, "/status")
