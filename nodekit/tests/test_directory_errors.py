@@ -24,13 +24,9 @@ from nodekit.lifecycle.saver import Saver
 from nodekit.system import files
 from nodekit.system.data_dir import locked
 from nodekit.system.sqlite import require_sqlite
+from testkit.patches import failing
 
 RECORD = Record("service", "a")
-
-
-def failing(target: object, name: str, code: int):
-    """Patch a function so that it raises an `OSError` with the message "injected"."""
-    return mock.patch.object(target, name, side_effect=OSError(code, "injected"))
 
 
 def doctor(path: Path, salvage: mock.Mock, condition=Condition.DAMAGED, **options) -> int:

@@ -6,17 +6,14 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+from testkit.patches import MONKEY_PATCHES
 
-PATCHES = {
-    "gevent": "from gevent import monkey; monkey.patch_all()",
-    "eventlet": "import eventlet; eventlet.monkey_patch()",
-}
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 def run_program(library, source):
     result = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", PATCHES[library] + source],
+        [sys.executable, "-W", "ignore", "-c", MONKEY_PATCHES[library] + source],
         cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
@@ -26,7 +23,7 @@ def run_program(library, source):
     return result.stdout.split()
 
 
-@pytest.mark.parametrize("library", PATCHES)
+@pytest.mark.parametrize("library", MONKEY_PATCHES)
 def test_busy_loop_serves_the_last_exit_handler_and_does_not_crash(library):
     source = """
 import asyncio, atexit
@@ -42,7 +39,7 @@ pending = blocking.submit(wake_often())
     assert run_program(library, source) == ["served"]
 
 
-@pytest.mark.parametrize("library", PATCHES)
+@pytest.mark.parametrize("library", MONKEY_PATCHES)
 def test_no_greenlet_runs_after_the_last_exit_handler(library):
     source = f"""
 import atexit, {library}

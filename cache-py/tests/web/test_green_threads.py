@@ -10,13 +10,10 @@ from pathlib import Path
 import pytest
 
 from cache_support.embedded_nodes import free_ports
+from testkit.patches import MONKEY_PATCHES
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 
-PATCHES = {
-    "gevent": "from gevent import monkey; monkey.patch_all()",
-    "eventlet": "import eventlet; eventlet.monkey_patch()",
-}
 IMPORT = "from mesi_cache.blocking import CacheClient, CacheNode"
 PROGRAM = """
 import asyncio, sys, threading, time
@@ -52,11 +49,12 @@ except RuntimeError:
 
 
 @pytest.mark.parametrize("is_patched_first", [True, False])
-@pytest.mark.parametrize("library", PATCHES)
+@pytest.mark.parametrize("library", MONKEY_PATCHES)
 def test_greenlets_share_the_cache(tmp_path: Path, library: str, is_patched_first: bool) -> None:
     if find_spec(library) is None:
         pytest.skip(f"{library} is not installed")
-    preamble = (PATCHES[library], IMPORT) if is_patched_first else (IMPORT, PATCHES[library])
+    patch = MONKEY_PATCHES[library]
+    preamble = (patch, IMPORT) if is_patched_first else (IMPORT, patch)
     package_dir = Path(__file__).resolve().parents[2]
     source = "\n".join(
         (f"import sys; sys.path.insert(0, {str(package_dir)!r})", *preamble, PROGRAM)

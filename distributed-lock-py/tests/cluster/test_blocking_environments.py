@@ -12,6 +12,7 @@ import pytest
 
 import lock_manager
 from lock_manager.blocking import LockClient
+from testkit.patches import MONKEY_PATCHES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -20,11 +21,6 @@ import atexit, os, random, signal, sys, threading, time
 from lock_manager.blocking import *
 client = LockClient(os.environ["LOCK_MANAGER_URL"].replace("127.0.0.1", "localhost"))
 """
-PATCHES = {
-    "gevent": "from gevent import monkey; monkey.patch_all()\n",
-    "eventlet": "import warnings; warnings.simplefilter('ignore')\n"
-    "import eventlet; eventlet.monkey_patch()\n",
-}
 needs_posix = pytest.mark.skipif(os.name != "posix", reason="requires signals and fork")
 
 
@@ -78,7 +74,7 @@ def test_greenlets_exclude_each_other_and_leases_outlast_a_blocked_hub(
             print("done")
         client.lock(name, ttl_ms=None).acquire()  # This is released at exit.
     """
-    patch = PATCHES[library]
+    patch = MONKEY_PATCHES[library]
     if is_patched_first:
         assert run_program(lock_cluster, source, before=patch) == ["done"]
     else:

@@ -14,6 +14,7 @@ import pytest_asyncio
 from queue_support.http_calls import get
 from queue_support.nodes import DEADLINE_S, MAIN, queue_cluster
 from testkit.cluster import Cluster
+from testkit.patches import MONKEY_PATCHES
 
 pytestmark = [
     pytest.mark.cluster,
@@ -21,11 +22,6 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork, SIGALRM or SIGTERM"),
 ]
-PATCHES = {
-    "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
-    "eventlet": "import warnings; warnings.simplefilter('ignore'); import eventlet; "
-    "eventlet.monkey_patch()",
-}
 PRELUDE = """
 import atexit, os, random, signal, sys, threading, time, warnings
 from message_queue.blocking import QueueClient
@@ -224,11 +220,11 @@ async def counts(cluster: Cluster, queue: str) -> tuple[int, int]:
     return stats["ready"], stats["in_flight"]
 
 
-@pytest.mark.parametrize("library", PATCHES)
+@pytest.mark.parametrize("library", MONKEY_PATCHES)
 async def test_greenlets_keep_their_leases_and_release_them_on_sigterm(
     cluster: Cluster, library: str
 ) -> None:
-    assert await run(cluster, library, GREENLETS, PATCHES[library]) == -signal.SIGTERM
+    assert await run(cluster, library, GREENLETS, MONKEY_PATCHES[library]) == -signal.SIGTERM
     assert await counts(cluster, library) == (3, 0)
 
 

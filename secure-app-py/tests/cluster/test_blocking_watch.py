@@ -11,17 +11,13 @@ from pathlib import Path
 import pytest
 
 from store_support.cluster import DEADLINE_S, MAIN, make_pair
+from testkit.patches import MONKEY_PATCHES
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.full,
     pytest.mark.skipif(not hasattr(os, "fork"), reason="Windows has no fork"),
 ]
-PATCHES = (
-    "",
-    "import gevent.monkey; gevent.monkey.patch_all()",
-    "import eventlet; eventlet.monkey_patch()",
-)
 PROGRAM = """
 import os, psutil, sys
 from secure_store.blocking import SecureClient, Trust
@@ -44,7 +40,7 @@ assert next(changes).value == "after"
 
 async def test_parent_and_forked_child_both_continue_a_watch(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
-        for patch in PATCHES:
+        for patch in ("", *MONKEY_PATCHES.values()):
             result = await asyncio.to_thread(
                 subprocess.run,
                 [sys.executable, "-c", patch + PROGRAM, ",".join(cluster.urls)],

@@ -27,15 +27,11 @@ from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.store import LogStart, SaveBatch, StoreDamagedError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.system import files
+from testkit.patches import failing
 
 RECORDS = {key: Record(f"value {key}".encode(), 1) for key in "abc"}
 ENTRIES = [LogEntry(key, record, "me", 1, 0, Outcome("done", 1)) for key, record in RECORDS.items()]
 IDENTITY = Identity("mesi_cache", "a at http://127.0.0.1:1", "cluster")
-
-
-def failing(target: object, name: str, code: int):
-    """Patch a function so that it raises an `OSError` with the message "injected"."""
-    return mock.patch.object(target, name, side_effect=OSError(code, "injected"))
 
 
 def filled_log(directory: Path) -> WriteLog:

@@ -9,7 +9,6 @@ import sys
 from array import array
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import chain, repeat
 from pathlib import Path
 from unittest import mock
 
@@ -25,14 +24,9 @@ from message_queue.storage.segments import LogFrame, list_segments, segment_path
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.system import files
 from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
+from testkit.patches import failing
 
 HALTED = "halted"
-
-
-def failing(target: object, name: str, code: int, *, times: int = sys.maxsize):
-    """Patch a function so that its next `times` calls raise an `OSError`."""
-    effects = chain(repeat(OSError(code, os.strerror(code)), times), repeat(mock.DEFAULT))
-    return mock.patch.object(target, name, wraps=getattr(target, name), side_effect=effects)
 
 
 class LogHarness:
@@ -161,7 +155,10 @@ async def test_read_omits_only_the_record_on_a_bad_sector(tmp_path: Path) -> Non
         locators = [await harness.write(b"first"), await harness.write(b"second")]
         with failing(segments, "read_fully", errno.EIO, times=2):  # Both, and then the first alone.
             assert await harness.log.read(locators) == {locators[1]: b"second"}
-        with failing(segments, "read_fully", errno.EMFILE), pytest.raises(OSError, match="files"):
+        with (
+            failing(segments, "read_fully", errno.EMFILE),
+            pytest.raises(OSError, match="injected"),
+        ):
             await harness.log.read(locators)
 
 
@@ -268,7 +265,7 @@ async def test_recovery_does_not_treat_a_temporary_error_as_damage(tmp_path, tar
     store = (await filled_store(tmp_path)).store
     assert await store.compactor.snapshot()
     await store.close()
-    with failing(target, name, errno.EMFILE), pytest.raises(OSError, match="files"):
+    with failing(target, name, errno.EMFILE), pytest.raises(OSError, match="injected"):
         recover(tmp_path)
     assert recover(tmp_path).from_snapshot == 2
 

@@ -33,6 +33,7 @@ from secure_store.storage.salvage import salvage
 from secure_store.vendor.nodekit.lifecycle.facts import Condition
 from secure_store.vendor.nodekit.system import files
 from store_support.database import MASTER, VALUE, make_database, make_records, read_contents
+from testkit.patches import failing
 
 DAMAGE_VALUE = "UPDATE vals SET sealed = substr(sealed, 1, length(sealed) - 1) WHERE version = 2"
 
@@ -42,11 +43,6 @@ def database(tmp_path: Path) -> Iterator[Database]:
     with closing(make_database(tmp_path)[0]) as database:
         MarkerFile(database).close()
         yield database
-
-
-def failing(target: object, name: str, code: int):
-    """Patch a function so that it raises an `OSError` with the message "injected"."""
-    return mock.patch.object(target, name, side_effect=OSError(code, "injected"))
 
 
 def create_backup(database: Database, **options) -> backup.Manifest:
