@@ -81,6 +81,7 @@ class Servers:
         self.refusals: list[str] = []
         self._cleanup = cleanup
         self._member_flags: dict[Host, str] = {}  # `--peers` or `--join`.
+        self._reused_urls: dict[Host, str] = {}
         self.write_tokens({})
 
     def create(self, size: int, *flags: str) -> None:
@@ -102,9 +103,11 @@ class Servers:
         for host in self.members:
             host.start()
 
-    def join(self) -> Host:
-        """Start a node on a new host with `--join`."""
+    def join(self, url: str | None = None) -> Host:
+        """Start a node on a new host with `--join`, optionally at the `url` of a stopped host."""
         host = self._new_host()
+        if url:
+            self._reused_urls[host] = url
         self._member_flags[host] = f"--join={','.join(map(self.url, self.members))}"
         self.members.append(host)
         host.start()
@@ -125,7 +128,8 @@ class Servers:
         return Host(self.loop, f"node{len(self.loop.hosts) + 1}", self.root, self._serve)
 
     def url(self, host: Host) -> str:
-        return f"http://10.0.0.{host.name.removeprefix('node')}:{PORT}"
+        own_url = f"http://10.0.0.{host.name.removeprefix('node')}:{PORT}"
+        return self._reused_urls.get(host, own_url)
 
     def keys_at(self, host: Host, number: int) -> list[str]:
         """Return keys whose home is `host`, while the cluster has its initial members."""

@@ -288,8 +288,8 @@ def test_scan_finds_damage_and_the_repair_hardly_pauses_clients(tmp_path: Path) 
     simulate(tmp_path, script)
 
 
-async def join_and_wait(cluster: Servers) -> Host:
-    joiner = cluster.join()
+async def join_and_wait(cluster: Servers, url: str | None = None) -> Host:
+    joiner = cluster.join(url)
     await cluster.until_ready(joiner)
 
     async def problem() -> object:
@@ -298,6 +298,37 @@ async def join_and_wait(cluster: Servers) -> Host:
 
     await cluster.until(problem)
     return joiner
+
+
+@pytest.mark.parametrize("fault", ["damaged", "outdated"])
+@pytest.mark.parametrize("victim", ["moved", "joined"])
+def test_members_with_the_same_first_address_are_repaired(
+    tmp_path: Path, victim: str, fault: str
+) -> None:
+    async def script(cluster: Servers) -> None:
+        first, _, original = await cluster.start(3)
+        await cluster.stop(original)
+        cluster.members[-1] = moved = cluster.clone(original)
+        moved.restore(original.directory)
+        moved.start()
+        await cluster.until_healthy()
+        joined = await join_and_wait(cluster, cluster.url(original))
+        host, values = moved if victim == "moved" else joined, dict.fromkeys(KEYS, "new")
+        snapshot = shutil.copytree(host.directory, tmp_path / "snapshot")
+        async with cluster.client([first]) as cache:
+            await cache.set_many(values)
+        await asyncio.sleep(3)  # The peers record the position.
+        host.kill()
+        if fault == "outdated":
+            host.restore(snapshot)
+        else:
+            (host.directory / "memory.db").unlink()
+        host.start()
+        await cluster.until_healthy()
+        async with cluster.client([host]) as cache:
+            assert await cache.get_many(KEYS) == values
+
+    simulate(tmp_path, script)
 
 
 @pytest.mark.parametrize("victim", [0, 1])  # The coordinator, and another member.

@@ -57,10 +57,6 @@ class Holders(msgspec.Struct, frozen=True):
         except msgspec.DecodeError:
             return cls()
 
-    def can_spare(self, name: str) -> bool:
-        """Return whether other members have all keys. A lost disk may have changed the suffix."""
-        return bool(self.homes) and first_url(name) not in map(first_url, self.homes)
-
 
 class Proof:
     """The rule for a repair. The gate and the guard supply its local facts.
@@ -80,12 +76,13 @@ class Proof:
         """Return whether this member or one of `peers` knows that other members have all keys."""
         own = self.own()
         witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
-        proofs = [each for each in (own, *witnesses) if each.can_spare(own.name)]
-        # Until the cluster has an ID, a home may run release 0.4.0, which sends no reports.
+        home_sets = [{*each.homes} for each in (own, *witnesses) if each.homes]
+        # Until the cluster has an ID, a home may run release 0.4.0, which sends no reports. A lost
+        # disk can change a name's suffix, so a home with the same first URL may be this member.
         if not any(peer.cluster_id for peer in peers):
-            return bool(proofs)
-        current_homes = {witness.name for witness in witnesses}
-        return any(current_homes.issuperset(proof.homes) for proof in proofs)
+            return any(first_url(own.name) not in map(first_url, homes) for homes in home_sets)
+        current_peers = {witness.name for witness in witnesses} - {own.name}
+        return any(homes <= current_peers for homes in home_sets)
 
     def find_missing(self, peers: Sequence[Report]) -> str | None:
         """Implement nodekit's `FindMissingProof`."""
