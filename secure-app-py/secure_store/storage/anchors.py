@@ -8,6 +8,7 @@ newest is written.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -80,9 +81,11 @@ class AnchorFile:
                 self._size = self.path.stat().st_size
 
     def _append(self, data: bytes) -> None:
-        with self.path.open("ab") as f:
-            if f.tell() > self._size:  # Drop an incomplete line left by a crash or a full disk.
-                f.truncate(self._size)
+        """Append to the file. Do not create a missing one, because it would lack the pinned key."""
+        with self.path.open("r+b") as f:
+            # Drop an incomplete line left by a crash or a full disk.
+            if f.seek(0, os.SEEK_END) > self._size:
+                f.truncate(f.seek(self._size))
             f.write(data)
             f.flush()
             sync(f.fileno())

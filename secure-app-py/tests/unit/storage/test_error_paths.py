@@ -210,7 +210,7 @@ def test_rotation_of_an_earlier_release_is_completed_after_a_failure(tmp_path: P
     assert read_master_key(tmp_path / "master.key.old") == old_key
 
 
-def test_anchors_stay_valid_if_thinning_fails(tmp_path: Path, monkeypatch) -> None:
+def test_anchors_stay_valid_after_errors(tmp_path: Path, monkeypatch) -> None:
     signer = Keyring.open_or_create(tmp_path / "keyring.json", MASTER).signer
     file = anchors.AnchorFile(tmp_path, "peer", signer.public_key().public_bytes_raw())
 
@@ -227,3 +227,7 @@ def test_anchors_stay_valid_if_thinning_fails(tmp_path: Path, monkeypatch) -> No
         store(3)
     store(4)
     assert [checkpoint.seq for checkpoint in anchors.read_anchors(file.path)[1]] == [1, 3, 4]
+    file.path.rename(tmp_path / "evidence")
+    with pytest.raises(FileNotFoundError):
+        store(5)
+    assert not file.path.exists()  # It would lack the pinned key.
