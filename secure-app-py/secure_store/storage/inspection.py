@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from secure_store.storage.commit_marker import CommitMarker, Progress
 from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.stray_wal import has_stray_wal
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection
 
@@ -55,7 +56,7 @@ def describe_log(state: DurableState, last_seq: int) -> Inspection:
 
 
 def inspect_data(
-    data_dir: Path, keyring: Keyring, audit_files: Iterable[Path], known_damage: str = ""
+    data_dir: Path, keyring: Keyring, audit_files: Sequence[Path], known_damage: str = ""
 ) -> StoredData:
     """Examine the database. `known_damage` is what a more thorough check has already found.
 
@@ -73,21 +74,50 @@ def inspect_data(
             if database.has_schema():
                 state, progress = database.load_state(), commit_marker.read_progress(database)
                 marker = CommitMarker(progress, state, database.load_watermark())
+                if rollback := detect_rollback(database, audit_files, keyring.audit_mac_key):
+                    return _describe_rollback(f"{path}: {rollback}", marker, keyring, audit_files)
                 inspection = describe_log(state, progress.last_seq)
                 return StoredData(inspection, marker, has_stray_wal=omits_wal)
     return StoredData(Inspection(Condition.EMPTY))
 
 
-def _describe_damage(
-    problem: str, marker: CommitMarker, keyring: Keyring, audit_files: Iterable[Path]
-) -> StoredData:
-    # The marker's own last record may have been in flight, so the other node need not have it.
-    audited = [
-        newest_record(path, keyring.audit_mac_key, marker.watermark.line)
+def _read_audited_records(
+    marker: CommitMarker, keyring: Keyring, audit_files: Sequence[Path]
+) -> list[tuple[int, int]]:
+    """Return the epoch and the sequence number of the newest record in each audit log."""
+    return [
+        newest_record(path, keyring.audit_mac_key, marker.watermark.line)[:2]
         for path in audit_files
         if path.is_file()
     ]
-    seqs = [seq for epoch, seq, _ in audited if epoch == marker.state.epoch]
+
+
+def _describe_rollback(
+    problem: str, marker: CommitMarker, keyring: Keyring, audit_files: Sequence[Path]
+) -> StoredData:
+    """Describe a directory that is older than an audit log on another disk.
+
+    The stored state is as old as the database, and the node may have become the primary since. The
+    role is therefore unknown, and the audit log gives the epoch that the other node must have.
+    """
+    old, audited = marker.state, _read_audited_records(marker, keyring, audit_files)
+    state = DurableState(
+        cluster_id=old.cluster_id,
+        epoch=max([old.epoch, *(epoch for epoch, _ in audited)]),
+        mode=old.mode,
+        peer_url=old.peer_url,
+        peer_id=old.peer_id,
+    )
+    marker = CommitMarker(marker.progress, state, marker.watermark)
+    return _describe_damage(problem, marker, keyring, audit_files)
+
+
+def _describe_damage(
+    problem: str, marker: CommitMarker, keyring: Keyring, audit_files: Sequence[Path]
+) -> StoredData:
+    # The marker's own last record may have been in flight, so the other node need not have it.
+    audited = _read_audited_records(marker, keyring, audit_files)
+    seqs = [seq for epoch, seq in audited if epoch == marker.state.epoch]
     if marker.state.role is Role.PRIMARY:
         seqs.append(marker.watermark.record)
     inspection = Inspection(

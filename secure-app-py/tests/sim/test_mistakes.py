@@ -200,6 +200,61 @@ async def test_outdated_node_can_be_promoted_only_by_force(pair: SimulatedPair) 
     assert await pair.read(b, "k") == "old"
 
 
+async def start_with_separate_audit_logs(pair: SimulatedPair) -> None:
+    pair.expected_errors.append("older copy")
+    for node in pair.nodes:
+        node.flags["audit_file"] = str(node.files / "audit.log")
+    await pair.set(await pair.start(), "k", "old")
+
+
+@pytest.mark.parametrize("is_promoted", [False, True])
+@simulated(has_witness=True, is_started=False)
+async def test_snapshot_behind_its_audit_log_is_repaired(
+    pair: SimulatedPair, is_promoted: bool
+) -> None:
+    await start_with_separate_audit_logs(pair)
+    node = pair.b if is_promoted else pair.a
+    snapshot = take_snapshot(node)
+    if is_promoted:
+        await pair.promote(node)
+        await pair.until_ready()
+    await pair.until_written(node, "k", "new")
+    await asyncio.sleep(2)
+    mount(node, snapshot)
+    await pair.start()
+    await pair.stop(node)
+    await pair.start()
+    assert await pair.read(pair.a, "k") == await pair.read(pair.b, "k") == "new"
+    flags = "--audit_file=audit.log", f"--anchors={pair.anchors_path(pair.other(node))}"
+    result = pair.run_command(node, "audit", "verify", *flags)
+    assert result.returncode == 0, result
+
+
+@pytest.mark.parametrize("is_promoted", [False, True])
+@simulated(is_started=False)
+async def test_snapshot_waits_if_its_peer_lacks_an_audited_write(
+    pair: SimulatedPair, is_promoted: bool
+) -> None:
+    await start_with_separate_audit_logs(pair)
+    node = pair.b if is_promoted else pair.a
+    snapshot = take_snapshot(node)
+    pair.other(node).kill()
+    if is_promoted:
+        await pair.promote(node, force=True)
+    await pair.until_written(node, "k", "new")
+    volume = mount(node, snapshot)
+    for host in pair.hosts:
+        host.start()
+    await asyncio.sleep(5)
+    await check_unavailable(pair, node)
+    assert not list(node.directory.glob("damaged-*"))
+    node.kill()
+    shutil.rmtree(node.directory)
+    volume.rename(node.directory)
+    await pair.start()
+    assert await pair.read(pair.a, "k") == await pair.read(pair.b, "k") == "new"
+
+
 # Files and errors under a running node
 
 
