@@ -22,6 +22,11 @@ class CacheService(QuorumService):
         self._first_url = self.nodes[0].url
         self._first_peers = [node.url for node in self.nodes[1:]]
 
+    @property
+    def erasable_nodes(self) -> list[Node]:
+        """The first node. The others may have joined or moved, and must then be replaced."""
+        return self.nodes[:1]
+
     def flags(self, node: Node) -> list[str]:
         """Return a node's arguments, with the current addresses of the other members."""
         urls = ",".join(other.url for other in self.others(node))

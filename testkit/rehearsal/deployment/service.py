@@ -71,6 +71,11 @@ class Service(ABC):
         """The members, and any witness."""
         return self.nodes
 
+    @property
+    def erasable_nodes(self) -> list[Node]:
+        """The members that repair themselves if they start with an empty directory."""
+        return self.nodes
+
     def working_directory(self, node: Node) -> Path:
         """Return the directory that `init` has created for a node, or the copy for a later one."""
         return self.directory / "setup" / node.id

@@ -19,7 +19,11 @@ from testkit.rehearsal.deployment.service import POLL_S, Service
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.steps.faults import SERVICES, delete_damaged_files
 from testkit.rehearsal.steps.step import steps_for_each
-from testkit.rehearsal.steps.store_nodes import start_new_audit_log
+from testkit.rehearsal.steps.store_nodes import start_new_anchors, start_new_audit_log
+
+# The corrections that a service's own manual adds, once the node has been repaired.
+_AFTER_MISSING_VOLUME: Final = {"secure": start_new_audit_log}
+_AFTER_SNAPSHOT: Final = {"secure": start_new_anchors}
 
 
 @contextmanager
@@ -43,9 +47,7 @@ async def _recover(service: Service, *nodes: Node) -> None:
 async def forget_volume(name: str, production: Production, rng: Random) -> None:
     """Run a node without its volume until it is repaired, and then with the volume again."""
     service = production.services[name]
-    # A cache node that has joined later or has moved is not repaired, and must be replaced instead
-    # (see docs/members.md). Only the first node always has its original address.
-    node = service.nodes[0] if service is production.cache else rng.choice(service.nodes)
+    node = rng.choice(service.erasable_nodes)
     await service.wait_safe_to_stop(node)
     await service.stop(node)
     with _restored_afterward(service, [node]):
@@ -55,8 +57,8 @@ async def forget_volume(name: str, production: Production, rng: Random) -> None:
         await service.wait_safe_to_stop(node)
         await service.stop(node)
     await _recover(service, node)
-    if node in production.store.audit_files:
-        await start_new_audit_log(production.store, node, rng)
+    if correct := _AFTER_MISSING_VOLUME.get(name):
+        await correct(production, node, rng)
 
 
 async def forget_all_volumes(name: str, production: Production, rng: Random) -> None:
@@ -87,6 +89,8 @@ async def restore_snapshot(name: str, production: Production, rng: Random) -> No
         await service.wait_safe_to_stop(node)
         service.kill(node)
     await _recover(service, node)
+    if correct := _AFTER_SNAPSHOT.get(name):
+        await correct(production, node, rng)
 
 
 async def compress_data_files(name: str, production: Production, rng: Random) -> None:

@@ -185,9 +185,11 @@ async def move_audit_log(production: Production, rng: Random) -> None:
     store.start(node)
 
 
-async def start_new_audit_log(store: StoreService, node: Node, rng: Random) -> None:
+async def start_new_audit_log(production: Production, node: Node, rng: Random) -> None:
     """Set aside a moved audit log, to which the node has appended with another directory's keys."""
-    log = store.audit_files[node]
+    store = production.store
+    if (log := store.audit_files.get(node)) is None:
+        return
     evidence = store.directory / f"evidence-{rng.getrandbits(32):x}"
     evidence.mkdir()
     _move_log_files(log, evidence)
@@ -200,6 +202,21 @@ async def start_new_audit_log(store: StoreService, node: Node, rng: Random) -> N
     flags = f"{_data_flags(node)} --audit_file {log}"
     await store.run(f"secure-store audit archive {flags} --to archive --accept mistake", on=node)
     await store.run(f"secure-store audit verify {flags}", on=node)
+
+
+async def start_new_anchors(production: Production, node: Node, rng: Random) -> None:
+    """Set aside the peer's anchors, if a node's audit log was reverted with its directory."""
+    store = production.store
+    if node in store.audit_files:
+        return
+    anchors = store.others(node)[0].data_dir / f"audit/anchors-{node.id}.jsonl"
+    await store.run(f"mv {anchors} evidence-{rng.getrandbits(32):x}.jsonl")
+
+    async def has_new_anchor() -> bool:
+        await store.get(node, "/status")
+        return anchors.exists() and anchors.read_bytes().count(b"\n") > 1  # The key comes first.
+
+    await until(has_new_anchor, "the peer to start a new file of anchors", poll_s=POLL_S)
 
 
 async def back_up_and_restore(production: Production, rng: Random) -> None:
