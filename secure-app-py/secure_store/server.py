@@ -177,7 +177,7 @@ def load_state(
         applied = database.applied()
         agreed_ms = database.agreed_ms(wall_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62) or ()  # No limits.
-        # The inspection cannot compare a database that did not exist before this start.
+        # If this start has created the database, `Startup` has not compared it with the audit log.
         if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
             raise ConfigError(f"{database.path}: {rollback}; see docs/data-directories.md")
         state, effects = machine.start(

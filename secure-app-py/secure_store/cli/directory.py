@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -67,7 +67,8 @@ def _copy_readable_pages(source: Path, target: Path) -> None:
 class DirectoryDoctor:
     """The examination and the salvage of one node's or witness's directory."""
 
-    def __init__(self, node: NodeOptions) -> None:
+    def __init__(self, node: NodeOptions, audit_files: Sequence[Path]) -> None:
+        self._audit_files = audit_files
         self._node = node
         self._data_dir = node.resolve_data_dir()
 
@@ -91,7 +92,7 @@ class DirectoryDoctor:
                 self.run()
                 return
             _, keyring = self._node.open()
-            inspection = inspect_data(self._data_dir, keyring, ()).inspection
+            inspection = inspect_data(self._data_dir, keyring, self._audit_files).inspection
             doctor.print_findings(self._data_dir, doctor.Findings(inspection, self._member()))
 
     def _member(self) -> str:
@@ -115,7 +116,7 @@ class DirectoryDoctor:
             return doctor.Findings(inspection, self._member(), next_step=next_step)
         _, keyring = self._node.open()
         with private_copy(data_dir, keyring) as copy:
-            inspection, marker, *_ = inspect_data(copy, keyring, ())
+            inspection, marker, *_ = inspect_data(copy, keyring, self._audit_files)
             if inspection.condition.is_current and (
                 rows := scan_database(copy / "store.db", keyring)
             ):

@@ -485,7 +485,8 @@ def doctor_command(
     The directory's cluster, member, position and next step are printed to standard error. For
     --prepare, the witness's ID is `.witness`.
     """
-    directory = DirectoryDoctor(node)
+    audit_files = [expand_path(path) for path in audit_file]
+    directory = DirectoryDoctor(node, audit_files)
     if prepare is not None or accept_data_loss or has_record(node.resolve_data_dir()):
         return directory.run(prepare=prepare, accept_data_loss=accept_data_loss)
     if not (production or only) and node.resolve_data_dir().is_dir():
@@ -493,7 +494,7 @@ def doctor_command(
     data_dir, keyring = node.open()
     if not (data_dir / "store.db").exists():
         raise ConfigError(f"{data_dir / 'store.db'} does not exist")
-    audit_files = [expand_path(path) for path in audit_file] or [data_dir / "audit" / "audit.log"]
+    audit_files = audit_files or [data_dir / "audit" / "audit.log"]
     context = DoctorContext(node, data_dir, keyring, audit_files, **options)
     if production or only:
         return _run_checklist(context, only or tuple(CHECKS))

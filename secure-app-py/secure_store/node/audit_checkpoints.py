@@ -78,8 +78,8 @@ class CheckpointExchange:
         if (
             self._anchors is None
             or self._anchors.peer_id != message.head.node
-            # The operator moves the file away after replacing the peer, to pin the new key.
-            or not self._anchors.path.exists()
+            # The operator moves the file away after replacing the peer, and may put it back.
+            or self._anchors.has_changed()
         ):
             self._anchors = AnchorFile(
                 self._config.data_dir / "audit",

@@ -218,7 +218,7 @@ class Directory:
 
 
 def _describe_remedy(condition: Condition, peer: Report | None) -> str:
-    if peer is not None and peer.condition is Condition.INTACT:
+    if peer and peer.condition is Condition.INTACT and read_facts(peer).role is not Role.PRIMARY:
         last_resort = f"run `{command_line('promote --force')}` on {peer.member}"
         if condition in (Condition.DAMAGED, Condition.OUTDATED):
             last_resort += f", or `{command_line('doctor --accept_data_loss')}` on this node"

@@ -63,6 +63,13 @@ class AnchorFile:
         self._size = self.path.read_bytes().rfind(b"\n") + 1
         self.last: Checkpoint | None = None
 
+    def has_changed(self) -> bool:
+        """Return whether the file is missing, or has another size than this object expects."""
+        try:
+            return self.path.stat().st_size != self._size
+        except FileNotFoundError:
+            return True
+
     def store(self, checkpoint: Checkpoint) -> None:
         """Verify a checkpoint and append it durably.
 

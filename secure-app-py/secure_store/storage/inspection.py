@@ -98,7 +98,8 @@ def _describe_rollback(
     """Describe a directory that is older than an audit log on another disk.
 
     The stored state is as old as the database, and the node may have become the primary since. The
-    role is therefore unknown, and the audit log gives the epoch that the other node must have.
+    role is therefore unknown. The other node can be the source of a repair only if it has reached
+    the newest epoch in the audit log.
     """
     old, audited = marker.state, _read_audited_records(marker, keyring, audit_files)
     state = DurableState(

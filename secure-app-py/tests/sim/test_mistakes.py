@@ -6,11 +6,13 @@ import asyncio
 import shutil
 import sqlite3
 from pathlib import Path
+from tempfile import mkdtemp
 from unittest import mock
 
 import pytest
 
 from secure_store.cli.quorums import fetch_members, find_quorums
+from secure_store.storage.anchors import read_anchors
 from secure_store.storage.database import Database
 from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 from store_support.mistakes import StoreAdapter
@@ -37,7 +39,7 @@ def take_snapshot(host: Host) -> Path:
 def mount(host: Host, volume: Path | None) -> Path:
     """Kill a process, give it another directory or none, and return its previous one."""
     host.kill()
-    previous = host.directory.rename(f"{host.directory}-unmounted")
+    previous = host.directory.rename(Path(mkdtemp(dir=host.directory.parent), "unmounted"))
     if volume is not None:
         volume.rename(host.directory)
     return previous
@@ -248,14 +250,57 @@ async def test_snapshot_waits_if_its_peer_lacks_an_audited_write(
     await asyncio.sleep(5)
     await check_unavailable(pair, node)
     assert not list(node.directory.glob("damaged-*"))
+    # The peer of a promoted node still has the primary's role, and would reject a promotion.
+    assert ("promote --force" in str((await pair.get(node, "/readyz")).json)) != is_promoted
     node.kill()
-    shutil.rmtree(node.directory)
-    volume.rename(node.directory)
+    assert "salvage:" in pair.run_command(node, "doctor", "--audit_file=audit.log").stderr
+    mount(node, volume)
     await pair.start()
     assert await pair.read(pair.a, "k") == await pair.read(pair.b, "k") == "new"
 
 
+@simulated(has_witness=True, is_started=False)
+async def test_current_directories_return_after_writes_on_snapshots(pair: SimulatedPair) -> None:
+    await start_with_separate_audit_logs(pair)
+    await asyncio.sleep(2)
+    snapshots = {host: take_snapshot(host) for host in pair.hosts}
+    await pair.set(pair.a, "k", "new")
+    volumes = {host: mount(host, snapshots[host]) for host in pair.hosts}
+    await pair.until_written(await pair.start(), "k", "mistake")
+    for host in pair.hosts:
+        mount(host, volumes[host])
+    for node in pair.nodes:
+        (node.files / "audit.log").rename(node.files / "evidence.log")
+        pair.remove_anchors(node)
+    pair.expected_errors.append("audit")
+    await pair.start()
+    for node in pair.nodes:
+        assert await pair.read(node, "k") == "new"
+        await asyncio.sleep(2)
+        anchors = f"--anchors={pair.anchors_path(pair.other(node))}"
+        for command in (("archive", "--to=archive", "--accept=mistake"), ("verify", anchors)):
+            result = pair.run_command(node, "audit", *command, "--audit_file=audit.log")
+            assert result.returncode == 0, result
+
+
 # Files and errors under a running node
+
+
+@simulated()
+async def test_anchors_that_are_put_back_are_continued(pair: SimulatedPair) -> None:
+    path = pair.anchors_path(pair.b)
+
+    async def add_anchors(count: int) -> list:
+        for number in range(count):
+            await pair.set(pair.a, "k", number)
+            await asyncio.sleep(2)
+        return read_anchors(path)[1]
+
+    original = await add_anchors(4)
+    evidence = path.rename(pair.root / "evidence")
+    await add_anchors(1)
+    evidence.replace(path)
+    assert (await add_anchors(1))[:-1] == original
 
 
 @pytest.mark.parametrize("name", ["keyring.json", "commits"])

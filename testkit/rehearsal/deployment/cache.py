@@ -24,7 +24,7 @@ class CacheService(QuorumService):
 
     @property
     def erasable_nodes(self) -> list[Node]:
-        """The first node. The others may have joined or moved, and must then be replaced."""
+        """The first node. An erased node that has joined later or has moved is not repaired."""
         return self.nodes[:1]
 
     def flags(self, node: Node) -> list[str]:

@@ -81,6 +81,7 @@ class Proof:
         # disk can change a name's suffix, so a home with the same first URL may be this member.
         if not any(peer.cluster_id for peer in peers):
             return any(first_url(own.name) not in map(first_url, homes) for homes in home_sets)
+        # No running peer has this member's former name, so exact names are enough here.
         current_peers = {witness.name for witness in witnesses} - {own.name}
         return any(homes <= current_peers for homes in home_sets)
 

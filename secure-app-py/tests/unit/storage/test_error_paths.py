@@ -230,4 +230,4 @@ def test_anchors_stay_valid_after_errors(tmp_path: Path, monkeypatch) -> None:
     file.path.rename(tmp_path / "evidence")
     with pytest.raises(FileNotFoundError):
         store(5)
-    assert not file.path.exists()  # It would lack the pinned key.
+    assert not file.path.exists()  # A new file would lack the pinned key.
