@@ -215,10 +215,13 @@ async def test_node_outlasts_a_file_size_limit_without_losing_writes(tmp_path) -
 
         await until(has_handed_over, "the replica to become the primary")
         limit_file_size(cluster.nodes[0].pid, None)
+        await cluster.wait_linked(1)
         await cluster.ready(0)
         async with cluster.client(0) as admin:
             for i in range(1, 30):
-                assert (await http_get(admin, f"/get?key=k{i}")).json["value"] == "x" * 2_000
+                reply = await http_get(admin, f"/get?key=k{i}")
+                assert reply.status == 200, reply.json
+                assert reply.json["value"] == "x" * 2_000
         assert run_command(tmp_path, "audit", "verify", "--id", "nodeA").returncode == 0
 
 

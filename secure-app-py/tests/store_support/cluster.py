@@ -45,8 +45,12 @@ class Pair(Cluster):
         return "unknown" if reply.status != 200 else str(reply.json["link"])
 
     async def wait_linked(self, index: int = 0) -> None:
-        """Wait until the node at `index` reports a working link."""
-        await until(lambda: self._link_is(index, "live", "following"))
+        """Wait until the primary at `index` reports that its replica has caught up.
+
+        The replica's readiness does not show that. A disconnected replica is ready, but responds
+        with 503 after it reconnects, until it has the writes that it missed.
+        """
+        await until(lambda: self._link_is(index, "live"))
 
     async def wait_unlinked(self, index: int = 0) -> None:
         """Wait until a node has noticed that its peer is gone.
@@ -56,8 +60,8 @@ class Pair(Cluster):
         """
         await until(lambda: self._link_is(index, "down"))
 
-    async def _link_is(self, index: int, *expected_states: str) -> bool:
-        return await self.link_state(index) in expected_states
+    async def _link_is(self, index: int, expected_state: str) -> bool:
+        return await self.link_state(index) == expected_state
 
 
 def make_pair(
