@@ -98,6 +98,14 @@ def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) ->
     for path in STREAM_PATHS if EXAMPLES else (*STREAM_PATHS, *DUPLICATE_SCHEMA_PATHS):
         del document["paths"][path]
     schema = schemathesis.openapi.from_dict(document, config=config)
+    counts_by_case: dict[str, int] = {}
+
+    # The engine's thread starts the next operation without waiting for the loop below, so that
+    # thread must take the counts.
+    @schema.hook
+    def after_call(context: Any, case: Any, response: Any) -> None:
+        counts_by_case[case.id] = count_client_records(pair)
+
     record_count, sent_count, rejected_count, failures = count_client_records(pair), 0, 0, []
     for event in engine.from_schema(schema).execute():
         if isinstance(event, engine.events.NonFatalError | engine.events.FatalError):
@@ -122,7 +130,8 @@ def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) ->
             )
         if event.label is None or event.label.split()[1] in UNREPLICATED_PATHS:
             continue
-        record_count, before = count_client_records(pair), record_count
+        counts = [counts_by_case[case_id] for case_id in recorder.interactions]
+        record_count, before = max(counts, default=record_count), record_count
         if record_count != before + accepted:
             failures.append(
                 f"{event.label}: {accepted} accepted changes are {record_count - before} records"
