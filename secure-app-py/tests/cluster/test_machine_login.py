@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -215,7 +216,8 @@ def test_approle_data_is_invisible_and_never_stored_in_plaintext(store: Store) -
     assert store.send("GET", "/v1/secret/metadata?list=true").json["data"]["keys"] == ["app/"]
     assert store.send("GET", "/get?key=%01approles/hidden").status == 400
     for path in files_under(store.cluster.root):
-        assert not any(secret.encode() in path.read_bytes() for secret in body.values()), path
+        with suppress(FileNotFoundError):  # The running nodes keep renaming temporary files.
+            assert not any(secret.encode() in path.read_bytes() for secret in body.values()), path
 
 
 def test_put_warns_about_each_limit_that_it_resets(store: Store) -> None:
