@@ -239,13 +239,14 @@ async def test_data_is_rewritten_after_failed_fsync(keyring, tmp_path) -> None:
     path = tmp_path / "a.log"
     log = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None)
     original_sync = audit_files.sync
-    pending_failures = [True]
+    pending_failures, may_retry = [True], threading.Event()
 
     def fsync(fd: int) -> None:
         if pending_failures and threading.current_thread().name == "audit":
             pending_failures.clear()
             os.ftruncate(fd, os.fstat(fd).st_size - 5)  # The failed fsync loses data.
             raise OSError(5, "Input/output error")
+        may_retry.wait(30)  # A successful retry would hide the failure from a slow event loop.
         original_sync(fd)
 
     log.start()
@@ -253,6 +254,7 @@ async def test_data_is_rewritten_after_failed_fsync(keyring, tmp_path) -> None:
         patch.setattr(audit_files, "sync", fsync)
         with pytest.raises(AuditUnavailableError):
             await append_entry(log, "one")
+        may_retry.set()
         async with asyncio.timeout(20):
             while log.seq != 1:  # noqa: ASYNC110 - nothing to await
                 await asyncio.sleep(0.01)
