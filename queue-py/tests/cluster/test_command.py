@@ -151,7 +151,8 @@ async def test_worker_runs_a_message_whose_headers_exceed_a_variable(cluster: Cl
         message = {"queue": "wide", "body": "1", "headers": {"trace": "x" * 950_000}}
         assert (await client.post("/produce", message)).status == 201
     job = (sys.executable, "-c", "import os; print(input(), len(os.getenv('MESSAGE_HEADERS', '')))")
-    worker = await spawn(cluster, "work", "wide", "--idle=0.1", "--", *job)
+    # The idle timeout must not expire while the worker is still reading this large delivery.
+    worker = await spawn(cluster, "work", "wide", "--idle=3", "--", *job)
     output, errors = await worker.communicate()
     assert (worker.returncode, output.split()) == (0, [b"1", b"0"])
     assert b"MESSAGE_HEADERS" in errors
