@@ -10,6 +10,7 @@ the clusters.
 from __future__ import annotations
 
 import json
+import os
 import ssl
 import subprocess
 import sys
@@ -70,6 +71,8 @@ def expect(response: tuple[int, Any], code: int, /, **fields: object) -> None:
 
 def main() -> None:
     """Run the check."""
+    # No request is retried, so a stall on a busy machine must not cause an election.
+    os.environ.setdefault("LOCK_MANAGER_ELECTION_TIMEOUT_MS", "2000")
     try:
         run_clusters_script("start")
         expect(send("lock", "/acquire", LOCK_REQUEST), 200, status="acquired")

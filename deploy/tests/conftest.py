@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.tests.sandbox import LONG_TIMEOUTS
 from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
@@ -17,7 +18,16 @@ def root(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def clusters(root):
+def long_timeouts():
+    """Keep a stalled lock leader from being replaced, in all nodes that the module starts."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in LONG_TIMEOUTS.items():
+            patch.setenv(name, value)
+        yield
+
+
+@pytest.fixture(scope="module")
+def clusters(root, long_timeouts):
     with contextlib.ExitStack() as stack:
         started = {}
         for name, layout in LAYOUTS.items():

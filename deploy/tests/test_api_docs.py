@@ -14,6 +14,7 @@ pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
 
+@pytest.mark.usefixtures("long_timeouts")
 @pytest.mark.parametrize(
     ("service", "path", "expected_text"),
     [

@@ -92,6 +92,7 @@ async def replace_lock_node(cluster, old, clients):
     await cluster.nodes[old].terminate()
 
 
+@pytest.mark.usefixtures("long_timeouts")
 async def test_lock_holder_candidate_and_observer(tmp_path):
     main = "distributed-lock-py/src/main.py"
     with create_cluster(main, lock_flags, tmp_path, channels=("http", "raft")) as cluster:

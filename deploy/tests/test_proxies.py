@@ -69,7 +69,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def clusters(root: Path) -> Iterator[list[LiveCluster]]:
+def clusters(root: Path, long_timeouts: None) -> Iterator[list[LiveCluster]]:
     with ExitStack() as stack:
         started = []
         for name in SERVICES:
