@@ -23,7 +23,7 @@ from click.testing import CliRunner
 
 from deploy.tests.installed import SERVICES, DevCluster, Installation
 from scripts.tests.manual_pages import python_program, shell_commands
-from testkit.cluster import NodeProcess, Reservation, unverified_tls_context
+from testkit.cluster import NodeProcess, Reservation, until_blocking, unverified_tls_context
 
 DEPLOY = Path(__file__).resolve().parents[1]
 RECIPES = DEPLOY.parent / "recipes"
@@ -345,7 +345,11 @@ def test_work_queue_recipe_retries_then_dead_letters(
         *(f"attempt {n}: budi is not an email address" for n in (1, 2, 3)),
         "sent to ana@example.org",
     ]
-    assert installation.run(*recipe, "dead", env=cluster_env) == "budi: max_deliveries\n"
+    # The node moves the message in the background, after it has responded to the last nack.
+    dead_letters = until_blocking(
+        lambda: installation.run(*recipe, "dead", env=cluster_env), "a dead letter"
+    )
+    assert dead_letters == "budi: max_deliveries\n"
 
 
 def test_shared_cache_recipe_never_serves_stale_value(installation: Installation) -> None:
