@@ -70,6 +70,13 @@ async def use_cache(cluster: Cluster, step: int) -> None:
 
 
 async def use_store(cluster: Cluster, step: int) -> None:
+    async def has_replica_caught_up() -> bool:
+        statuses = [await send(cluster, index, "/status") for index in range(cluster.size)]
+        return any(status.get("link") == "live" and status["in_step"] for status in statuses)
+
+    # A restarted replica is ready before it reconnects. A write waits only one second for the
+    # replica, which then returns the previous value.
+    await until(has_replica_caught_up, "the replica to catch up")
     for node_index in range(cluster.size):
         await send(cluster, node_index, "/set", {"key": "upgrade", "value": [step, node_index]})
         for reader_index in range(cluster.size):
