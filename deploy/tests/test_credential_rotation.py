@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from lock_manager import LockClient
+from lock_manager.vendor.nodekit.client.failover import waits
 from message_queue import QueueClient
 from nodekit.tests.test_tls import make_certificate, save_pem
 from secure_store import SecureClient, Trust, Unauthenticated
@@ -181,7 +182,9 @@ async def test_elect_keeps_its_job_and_its_candidates(tmp_path, import_path):
                     process.kill()
 
 
-async def test_candidate_reports_an_untrusted_node_and_recovers(tmp_path, caplog):
+async def test_candidate_reports_an_untrusted_node_and_recovers(tmp_path, caplog, monkeypatch):
+    # If the restart is slow, the first warning reports a refused connection instead.
+    monkeypatch.setattr(waits, "OUTAGE_REMINDER_S", 1.0)
     async with (
         running_node("lock_manager", tmp_path) as node,
         LockClient(node.url, **node.options) as client,
