@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,14 @@ from .timeouts import Timeouts
 from .transport import TICK_S, Exchange, Transport
 
 
+@dataclass(slots=True)
+class _Parking:
+    """The state of one call of `Transport.park`."""
+
+    watch: Callable[[], None]
+    longest_stall_s: float = 0.0
+
+
 class _Pool:
     """The connections, the timeouts and the tasks that belong to one event loop."""
 
@@ -25,9 +34,10 @@ class _Pool:
         self.timeouts = Timeouts(loop)
         self.nodes: dict[Node, NodePool] = {}
         self.tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
-        self.parked: dict[Exchange, Callable[[], None]] = {}  # See `Transport.park`.
+        self.parked: dict[Exchange, _Parking] = {}
         self._now = clock
         self._parking_timer: asyncio.TimerHandle | None = None
+        self._parking_due_s = 0.0  # When that timer should expire.
 
     def add_node(self, node: Node) -> NodePool:
         for unused in [each for each, pool in self.nodes.items() if pool.is_unused(self._now())]:
@@ -38,12 +48,19 @@ class _Pool:
     def watch_parked(self) -> None:
         if self.parked and self._parking_timer is None:
             self._parking_timer = self.loop.call_later(TICK_S, self._check_parked)
+            self._parking_due_s = self._now() + TICK_S
+
+    def current_stall_s(self) -> float:
+        """Return for how long the check of the parked exchanges has been overdue."""
+        return max(0.0, self._now() - self._parking_due_s)
 
     def _check_parked(self) -> None:
         watches: dict[Node, Callable[[], None]] = {}
-        for exchange, watch in self.parked.items():
+        stall_s = self.current_stall_s()
+        for exchange, parking in self.parked.items():
+            parking.longest_stall_s = max(parking.longest_stall_s, stall_s)
             if exchange.is_parkable:
-                watches.setdefault(exchange.node, watch)
+                watches.setdefault(exchange.node, parking.watch)
             elif exchange.on_ready is not None:
                 exchange.on_ready()
         self._parking_timer = None
@@ -89,15 +106,16 @@ class AsyncioTransport(Transport):
         (pool.nodes.get(node) or pool.add_node(node)).submit(exchange)
         return exchange
 
-    async def park(self, exchange: Exchange, timeout_s: float, watch: Callable[[], None]) -> None:
+    async def park(self, exchange: Exchange, timeout_s: float, watch: Callable[[], None]) -> float:
         """Wait for a parkable exchange. One timer checks all of them."""
         pool = self._get_pool()
-        pool.parked[exchange] = watch
+        parking = pool.parked[exchange] = _Parking(watch)
         pool.watch_parked()
         try:
             await self.wait((exchange,), timeout_s)
         finally:
             del pool.parked[exchange]
+        return max(parking.longest_stall_s, pool.current_stall_s())
 
     async def wait(self, exchanges: Sequence[Exchange], timeout_s: float) -> None:
         """Wait until one of the exchanges is ready or the timeout expires."""
