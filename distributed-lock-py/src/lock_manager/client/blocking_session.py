@@ -67,6 +67,11 @@ class ThreadClaim(CallerClaim):
         self.end_waiters: list[Waiter] = []
         self.reserved_ids: list[str] = []
 
+    @property
+    def cancel_check(self) -> Callable[[], None]:
+        """The check that a waiting thread must poll, because a thread cannot be canceled."""
+        return self.check_canceled
+
     def check_canceled(self) -> None:
         """Raise `RuntimeError` if the client was closed while the caller was waiting."""
         if self.is_ended:

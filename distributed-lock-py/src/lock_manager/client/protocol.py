@@ -115,8 +115,14 @@ class Acquisition:
         if self.request is not None:
             self.request.close(status)
 
-    def check_canceled(self) -> None:
-        """Raise an exception if the attempt must stop. A task is canceled directly instead."""
+    @property
+    def cancel_check(self) -> Callable[[], None] | None:
+        """A function that raises if the attempt must stop, or None if its task is canceled instead.
+
+        A request with such a function wakes several times per second. Thousands of waiting tasks
+        that did so would saturate the event loop.
+        """
+        return None
 
 
 class LockProtocol:
@@ -145,7 +151,7 @@ class LockProtocol:
         if wait_ms is None and not self.cluster.has_responded:
             # Report a wrong URL after the usual timeout, instead of retrying it forever.
             await self.cluster.get(
-                "/status", {}, timeout_s=self._timeout_s, check_canceled=acquisition.check_canceled
+                "/status", {}, timeout_s=self._timeout_s, check_canceled=acquisition.cancel_check
             )
         deadline_s = math.inf if wait_ms is None else self._now() + wait_ms / 1000
         remaining_ms = math.inf if wait_ms is None else wait_ms
@@ -191,7 +197,7 @@ class LockProtocol:
             "/acquire",
             wait_s=wait_ms / 1000,
             timeout_s=self._timeout_s,
-            check_canceled=acquisition.check_canceled,
+            check_canceled=acquisition.cancel_check,
             on_send=on_send,
         )
         holding, acquisition.sent_s = acquisition.holding, self._now()
