@@ -69,3 +69,29 @@ while not results:
 print(len(results[0]))
 """
     assert run_program("gevent", source) == ["0"]
+
+
+@pytest.mark.parametrize("library", MONKEY_PATCHES)
+def test_dns_lookups_share_no_lock_with_the_application(library):
+    source = """
+import asyncio, socket, sys, threading, time
+from nodekit.client import blocking
+from nodekit.client.connecting import open_connection
+from nodekit.client.settings import Settings
+
+async def connect_repeatedly(node):
+    for _ in range(20):
+        await open_connection(node, asyncio.Protocol)
+    return "connected"
+
+sys.setswitchinterval(0.0001)
+with socket.create_server(("127.0.0.1", 0)) as listener:
+    settings = Settings("test", (f"http://localhost:{listener.getsockname()[1]}",))
+    pending = blocking.submit(connect_repeatedly(settings.nodes.preferred))
+    while not pending.done():
+        for _ in range(100):
+            threading.enumerate()  # This takes the same lock as starting a thread does.
+        time.sleep(0)
+print(pending.result())
+"""
+    assert run_program(library, source) == ["connected"]
