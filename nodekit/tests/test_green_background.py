@@ -10,10 +10,14 @@ from testkit.patches import MONKEY_PATCHES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
+PATCHES = MONKEY_PATCHES | {
+    "eventlet_threads_only": "import eventlet; eventlet.monkey_patch(thread=True, time=True)\n"
+}
+
 
 def run_program(library, source):
     result = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", MONKEY_PATCHES[library] + source],
+        [sys.executable, "-W", "ignore", "-c", PATCHES[library] + source],
         cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
@@ -71,7 +75,7 @@ print(len(results[0]))
     assert run_program("gevent", source) == ["0"]
 
 
-@pytest.mark.parametrize("library", MONKEY_PATCHES)
+@pytest.mark.parametrize("library", PATCHES)
 def test_dns_lookups_share_no_lock_with_the_application(library):
     source = """
 import asyncio, socket, sys, threading, time
