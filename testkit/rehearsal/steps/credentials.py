@@ -18,11 +18,11 @@ TLS_RELOADED: Final = "reloaded the TLS certificates"
 TOKENS_RELOADED: Final = "reloaded the tokens"
 
 
-async def require_certificate(node: Node, certificate: str) -> None:
-    """Require that a node presents a certificate to new connections."""
+async def presents_certificate(node: Node, certificate: str) -> bool:
+    """Return whether a node presents a certificate to new connections."""
     host, _, port = node.address().partition(":")
     actual = await asyncio.to_thread(ssl.get_server_certificate, (host, int(port)), timeout=10)
-    assert actual.split() == certificate.split(), f"{node.id} still presents its old certificate"
+    return actual.split() == certificate.split()
 
 
 async def renew_certificate(name: str, production: Production, rng: Random) -> None:
@@ -31,7 +31,8 @@ async def renew_certificate(name: str, production: Production, rng: Random) -> N
     async with service.expect_log(TLS_RELOADED, service.nodes):
         await service.issue_certificate()
     for node in service.nodes:
-        await require_certificate(node, (service.working_directory(node) / "node.crt").read_text())
+        certificate = (service.working_directory(node) / "node.crt").read_text()
+        assert await presents_certificate(node, certificate), f"{node.id} has its old certificate"
 
 
 async def replace_authority(name: str, production: Production, rng: Random) -> None:

@@ -7,11 +7,12 @@ import secrets
 from random import Random
 from typing import Any, Final
 
+from testkit.cluster import until
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.store import PUT_APPROLE, StoreService
 from testkit.rehearsal.deployment.workspace import replace_file
 from testkit.rehearsal.production import Production
-from testkit.rehearsal.steps.credentials import TOKENS_RELOADED, require_certificate
+from testkit.rehearsal.steps.credentials import TOKENS_RELOADED, presents_certificate
 from testkit.rehearsal.steps.step import steps
 from testkit.rehearsal.steps.store_nodes import promote_replica
 
@@ -37,7 +38,8 @@ async def _install_certificate(production: Production, node: Node) -> None:
         (directory / "new.key").replace(directory / "node.key")
         (directory / "new.crt").replace(directory / "node.crt")
     store.register_keys()
-    await require_certificate(node, certificate)
+    # The listener and the link to the witness reload separately, and both log the same line.
+    await until(lambda: presents_certificate(node, certificate), f"{node.id}'s new certificate")
     await store.wait_healthy()
 
 
