@@ -9,6 +9,7 @@ RELEASES: Final = {
     "0.2.0": "0cb3cf2",
     "0.3.0": "2dff7b7d",
     "0.4.0": "dd8e70ca",
+    "0.5.0": "50cfe15a",
 }
 """The last commit of each version, oldest first."""
 
