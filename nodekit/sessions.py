@@ -5,8 +5,8 @@ and a node discards the responses below the lowest number that is still open. He
 open request at a time, and concurrent requests use separate sessions. A request's own number is
 therefore the lowest open one, and a request that waits for hours retains no other response.
 
-The session and the number are sent as the request's idempotency key. Release 0.4.0 treats that as
-an ordinary key, and no proxy or forwarding node can separate the number from the key.
+The session and the number are sent as the request's idempotency key, so no proxy or forwarding node
+can separate the number from the key.
 
 This module is pure, so a core may import it. `client/numbering.py` is the client's side.
 """

@@ -21,7 +21,7 @@ from ..http.routes import Route
 from ..observability.common_metrics import CommonMetrics
 from ..observability.metrics import format_readiness
 from ..peers.connections import PeerLinks
-from ..peers.handshake import BareRejectionError, Inquiry
+from ..peers.handshake import Inquiry
 from ..system import systemd
 from .facts import Condition, Inspection, State
 from .lifecycle import Lifecycle
@@ -87,10 +87,7 @@ class Inquiries:
             async with asyncio.timeout(timeout_s):
                 await self._has_result.wait()
 
-    async def _on_attempt(self, url: str, error: Exception) -> None:
-        self.without_reports.discard(url)
-        if isinstance(error, BareRejectionError):
-            self.without_reports.add(url)
+    async def _on_attempt(self, url: str, _error: Exception) -> None:
         self.untried.discard(url)
         self._has_result.set()
 

@@ -12,7 +12,7 @@ response, both sides exchange frames (see `frames.py`):
 
 Each side announces the range of protocol versions that it supports, and both use the highest common
 version. This lets consecutive releases run in one cluster. If the handshake fails, both sides log
-the reason as a warning.
+the reason as a warning. A node of an even earlier release is rejected with `OUTDATED_PEER`.
 
 A message may be lost if the link is down or its outbox is full, but it is never corrupted. Messages
 on one link arrive in order. All messages that are queued for a peer during one event loop iteration
@@ -23,8 +23,8 @@ share a frame with the next message.
 The initiator sends heartbeats, which the acceptor echoes. Both sides drop a link that stays silent
 for about 1.5 s, because a peer that has lost power or its network sends no reset.
 
-If both handshakes contain a clock reading, each side sends a `PeerReport` with every fourth
-heartbeat. Such a frame is a MessagePack map, whereas a batch of messages is an array.
+Each side sends a `PeerReport` with every fourth heartbeat. Such a frame is a MessagePack map,
+whereas a batch of messages is an array.
 
 Handshakes, rejections and reports all describe the sender's data directory (see `lifecycle`). Two
 nodes therefore learn each other's state even if they cannot open a link.
@@ -60,7 +60,15 @@ from .clock_comparison import ClockComparison, ClockReading
 from .cluster_clock import ClusterClock
 from .dialing import open_stream
 from .frames import FrameStream, OutgoingStream
-from .handshake import BareRejectionError, Handshake, Inquiry, NotOpenError, PeerReport, Rejection
+from .handshake import (
+    OUTDATED_PEER,
+    Handshake,
+    Inquiry,
+    NotOpenError,
+    PeerReport,
+    Rejection,
+    decode_first_frame,
+)
 from .handshake import HandshakeError as HandshakeError
 from .handshake import UpgradeError as UpgradeError
 from .proofs import LinkProofs, replacement_warnings
@@ -114,8 +122,7 @@ class Link(Generic[K, H, M]):
         self.version = version  # The negotiated protocol version.
         self.proofs = proofs
         self.is_outgoing = is_outgoing
-        self.accepts_reports = False
-        self.directory: Report | None = None  # From the handshake. Earlier releases send none.
+        self.directory: Report | None = None  # From the handshake. None without a lifecycle.
         self.access_comparison = AccessComparison()
         self.stream = stream
         self._links = links
@@ -231,11 +238,11 @@ class Link(Generic[K, H, M]):
             self._begin_interval()
 
     def send_report(self) -> None:
-        """Send a `PeerReport`, if the peer accepts them."""
+        """Send a `PeerReport`."""
         # A reading that waits in a full write buffer would look like a slow clock.
         transport = self.stream.transport
         is_open = transport is not None and not transport.is_closing()
-        if self.accepts_reports and is_open and self.stream.writable:
+        if is_open and self.stream.writable:
             recipient = self.directory.member if self.directory else ""
             report = self._links.report(recipient, self.proofs.create_if_changed())
             self.stream.send(msgspec.msgpack.encode(report))
@@ -305,7 +312,8 @@ class PeerLinks(Generic[K, H, M]):
                 default is `loop.call_soon`.
             slow_motion: Whether to delay incoming messages for classroom mode.
             diagnose: Awaited with the URL and the error after a failed attempt. If it is given, the
-                caller reports the state of the links, and this class logs only at debug level.
+                caller reports the state of the links, and this class logs only at debug level,
+                except for an outdated peer.
             name_of: Returns a peer's name for warnings, given its hello. The default is its key.
             cluster_clock: The clock to keep in agreement with the peers.
             access_digests: Returns the digest of each kind of access file that peers must share.
@@ -362,7 +370,7 @@ class PeerLinks(Generic[K, H, M]):
             self._secret_task = self._loop.create_task(self._follow_secret_file(self._secret.file))
 
     def peer_warnings(self) -> list[str]:
-        """Describe each peer whose wall clock, credentials or cluster differ from this node's."""
+        """Describe each peer that is outdated, or whose clock, credentials or cluster differ."""
         proofs = [
             (url, self.outgoing[key].proofs if key in self.outgoing else None)
             for key, url in self.current_urls.items()
@@ -373,6 +381,11 @@ class PeerLinks(Generic[K, H, M]):
             for warning in link.access_comparison.warnings(self._name_of(link.hello))
         }
         return [
+            *(
+                f"No link to {url}: {OUTDATED_PEER}."
+                for key, url in self.current_urls.items()
+                if self.missing.get(key) == OUTDATED_PEER
+            ),
             *self.clocks.warnings(self._loop.time()),
             *sorted(access_warnings),
             *replacement_warnings(self._secret, proofs),
@@ -708,15 +721,11 @@ class PeerLinks(Generic[K, H, M]):
         """Return the peer's first frame if it is an authentic handshake, or raise an error."""
         if (reason := self._authenticate(_peer_certificate(stream))) is not None:
             raise HandshakeError(reason)
-        handshake: Handshake | Rejection = msgspec.msgpack.decode(
-            stream.first_frame.result(), type=Handshake | Rejection
-        )
+        handshake = decode_first_frame(stream.first_frame.result())
         proofs.received = handshake.proof, handshake.next_proof
         if isinstance(handshake, Rejection):
             if proofs.are_valid:
                 self._observe(handshake.directory)
-            if handshake.directory is None:
-                raise BareRejectionError(handshake.reason)
             raise (NotOpenError if handshake.is_inquiry else HandshakeError)(handshake.reason)
         if handshake.service != self._service:
             raise HandshakeError(
@@ -751,9 +760,8 @@ class PeerLinks(Generic[K, H, M]):
         link.directory = handshake.directory
         if not is_outgoing:
             link.expect_heartbeats(handshake.heartbeat_ms / 1000)
-        if handshake.clock is not None:  # The clocks must agree before the first message.
-            link.accepts_reports = True
-            self._on_clock_reading(link, handshake.clock)
+        # The clocks must agree before the first message.
+        self._on_clock_reading(link, handshake.clock)
         return link
 
     async def _follow_secret_file(self, file: Reloadable[tuple[bytes, ...]]) -> None:
@@ -779,7 +787,8 @@ class PeerLinks(Generic[K, H, M]):
 
     def _log(self, level: int, event: str, peer: str, text: str) -> None:
         fields = {"event": event, "peer": peer}
-        log.log(level if self._diagnose is None else logging.DEBUG, "%s", text, extra=fields)
+        is_diagnosed = self._diagnose is not None and OUTDATED_PEER not in text
+        log.log(logging.DEBUG if is_diagnosed else level, "%s", text, extra=fields)
 
     async def stop(self) -> None:
         """Flush the open links and close them."""

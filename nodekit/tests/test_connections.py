@@ -18,7 +18,7 @@ from nodekit.http.routes import Route
 from nodekit.peers import connections
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
-from nodekit.peers.handshake import Handshake
+from nodekit.peers.handshake import OUTDATED_PEER, Handshake, OutdatedPeerError, decode_first_frame
 from nodekit.peers.proofs import LinkProofs
 from nodekit.tests.support import Counters, send_raw, serving, wait_until
 from nodekit.tests.test_tls import make_certificate, save_pem
@@ -192,6 +192,32 @@ async def test_handshake_failure_is_logged_on_both_sides(
     assert len(warnings) == 2  # Once per node, not once per attempt.
     assert {line.partition(" link ")[0] for line in warnings} == {"no", "rejected a"}
     assert all(reason in line for line in warnings)
+
+
+@pytest.mark.parametrize("is_initiator_outdated", [True, False])
+async def test_node_of_0_4_0_is_rejected_with_both_remedies(
+    is_initiator_outdated: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    one, two = Peer("one"), Peer("two")
+    outdated, current = (one, two) if is_initiator_outdated else (two, one)
+    encode = outdated.links._encode_handshake
+
+    def encode_as_0_4_0(proofs: LinkProofs) -> bytes:
+        fields = msgspec.msgpack.decode(encode(proofs))
+        del fields["directory"], fields["is_inquiry"], fields["next_proof"]
+        return msgspec.msgpack.encode(fields)
+
+    monkeypatch.setattr(outdated.links, "_encode_handshake", encode_as_0_4_0)
+    async with pair(one, two):
+        await wait_until(lambda: one.rejections)
+        assert one.links.peer_warnings() == [f"No link to {two.url}: {OUTDATED_PEER}."]
+    assert not current.up
+    assert "upgrade all nodes to 0.5.0 first, or stop all nodes" in caplog.text
+
+
+def test_rejection_from_0_4_0_is_reported_as_outdated() -> None:
+    with pytest.raises(OutdatedPeerError):
+        decode_first_frame(msgspec.msgpack.encode({"type": "refusal", "reason": "protocol 6 to 6"}))
 
 
 async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
