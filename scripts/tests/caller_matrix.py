@@ -14,22 +14,21 @@ from testkit.releases import RELEASES
 ROOT = Path(__file__).parents[2]
 WORK_DIR = ROOT / ".run/callers"
 TESTS = "distributed-lock-py/tests/cluster"
-# `test_callers.py` and `test_lock_objects.py` run in every version that differs.
-RELEASED_FILES = {
-    "0.3.0": ["test_lock_objects.py"],
-    "0.4.0": ["test_lock_objects.py", "test_callers.py"],
+# The first release that had each file. A file runs in every release in which it differs from today.
+FIRST_VERSIONS = {
+    "test_lock_objects.py": "0.3.0",
+    "test_callers.py": "0.4.0",
+    "test_owners.py": "0.5.0",
 }
-CURRENT_FILES = ["test_lock_objects.py", "test_callers.py", "test_owners.py"]
 # In 0.3.0, two generators that were started with `next` shared a hold. 0.4.0 forbids that.
 CONFLICTING_TEST = "test_interleaved_blocks_in_one_thread_end_their_own_holds"
 CONFLICT = f"{RELEASES['0.3.0']} and {CONFLICTING_TEST} and options1"
 
 
 def collect_files():
-    files = [ROOT / TESTS / name for name in CURRENT_FILES]
-    for version, names in RELEASED_FILES.items():
-        commit = RELEASES[version]
-        for name in names:
+    files = [ROOT / TESTS / name for name in FIRST_VERSIONS]
+    for name, first_version in FIRST_VERSIONS.items():
+        for commit in list(RELEASES.values())[list(RELEASES).index(first_version) :]:
             source = subprocess.check_output(["git", "show", f"{commit}:{TESTS}/{name}"], cwd=ROOT)
             if source != (ROOT / TESTS / name).read_bytes():
                 files.append(WORK_DIR / name.replace(".py", f"_{commit}.py"))

@@ -16,7 +16,7 @@ from scripts.tests.test_rolling_upgrade import WORKLOADS
 from testkit.cluster import Cluster, until
 from testkit.fault_table import workloads
 from testkit.fixtures.services import LAYOUTS, TOKEN
-from testkit.releases import RELEASES
+from testkit.releases import LAST_RELEASE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -113,8 +113,8 @@ async def test_tools_work_alike_in_all_services(service, tmp_path):
 
 
 @pytest.mark.parametrize("service", SERVICES)
-async def test_first_upgraded_node_is_repaired_by_the_earlier_release(service, tmp_path):
-    old_main_file = extract_release(RELEASES["0.4.0"], MAIN_FILES[service], tmp_path)
+async def test_first_upgraded_node_is_repaired_by_the_last_release(service, tmp_path):
+    old_main_file = extract_release(LAST_RELEASE, MAIN_FILES[service], tmp_path)
     async with service_cluster(service, old_main_file, tmp_path) as cluster:
         await WORKLOADS[service](cluster, 0)
         await wait_safe_to_stop(service, cluster, 1)
