@@ -25,7 +25,7 @@ repos:
         entry: make shell
         language: system
         pass_filenames: false
-        files: '(\.sh|^\.ci/run)$'
+        files: '(\.sh|^\.ci/(run|release))$'
       - id: test
         name: quick tests (make test)
         entry: make test

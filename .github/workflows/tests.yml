@@ -6,13 +6,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *" # The release run, every night.
   workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -54,9 +56,10 @@ jobs:
           }
           .\scripts\test.ps1
 
+  # The gate for each change, and the release run on the schedule or on request.
   pipeline:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 30 || 150 }}
     container:
       image: python:3.11-bookworm
       # The fault tests create network namespaces and mount small file systems.
@@ -68,4 +71,7 @@ jobs:
           persist-credentials: false
       - name: Trust the checkout, which belongs to the runner's account
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - if: github.event_name == 'push' || github.event_name == 'pull_request'
+        run: .ci/run
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: .ci/release

@@ -9,7 +9,7 @@ import pytest
 
 from scripts.tests.sandbox import ROOT, SCRIPTS
 
-BASH_SCRIPTS = [*sorted(SCRIPTS.glob("*.sh")), ROOT / ".ci" / "run"]
+BASH_SCRIPTS = [*sorted(SCRIPTS.glob("*.sh")), ROOT / ".ci/run", ROOT / ".ci/release"]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no executable bit")
@@ -42,6 +42,6 @@ def test_make_installs_shellcheck_if_missing(tmp_path: Path) -> None:
     )
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.split() == [
-        *("-x", "scripts/lib.sh", ".ci/run"),
+        *("-x", "scripts/lib.sh", ".ci/lib.sh", ".ci/run", ".ci/release"),
         *("nodekit/deployment/templates/*.sh", "deploy/tests/*.sh"),
     ]

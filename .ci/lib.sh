@@ -1,0 +1,274 @@
+# shellcheck shell=bash
+# Functions and variables that the gate (.ci/run) and the release run (.ci/release) share.
+#
+# Both install missing tools (with apt only as root), and stop all clusters on exit. Their exit code
+# is that of the first step that fails. At the end, they list the steps that they have skipped.
+#
+# TEST_WORKERS    Number of test processes. See scripts/test.sh.
+# PYTHON          Interpreter for a new .venv. Default: the system's, or an optimized build.
+# PORT_BASE       First port of the clusters.
+
+# shellcheck source-path=SCRIPTDIR source=../scripts/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
+cd "$ROOT" || exit 1
+INSTALLERS=$ROOT/../shared/tools # Optional installers for tools that Debian does not package.
+
+# Randomized tests use fixed seeds in CI, so that a failure points to a change in the code.
+export CI=true CHAOS_SEED=${CHAOS_SEED:-1}
+# Compile only the modules that are imported, and each of them only once.
+export PIP_COMPILE=0
+unset PYTHONDONTWRITEBYTECODE
+FULL_REQUIREMENTS=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit/requirements-full.txt)
+OLDEST_PYTHON=3.11
+# shellcheck disable=SC2034  # Used by the scripts that source this file.
+NEWEST_PYTHON=3.14
+background_pid=""
+
+# timed COMMAND...: run a command and print its duration.
+timed() {
+  local started=$SECONDS
+  printf '\n### %s\n' "$*"
+  "$@"
+  printf '### done in %s s: %s\n' "$((SECONDS - started))" "$*"
+}
+
+# step COMMAND...: run a check and record it in PASSED_LOG, unless that file lists it already.
+# Installations use `timed` instead, so that a resumed run picks up changed requirements.
+step() {
+  if cut -d ' ' -f 2- "$PASSED_LOG" | grep -qxF -- "$*"; then
+    printf '\n### passed earlier: %s\n' "$*"
+  else
+    timed "$@"
+    printf '%s %s\n' "$REVISION" "$*" >>"$PASSED_LOG"
+  fi
+}
+
+# skip STEP REASON: record a step that cannot run on this machine.
+skip() {
+  printf '### skipped %s: %s\n' "$1" "$2" | tee -a "$SKIPPED_LOG"
+}
+
+# step_with PROGRAM COMMAND...: run a step if an optional program is installed.
+step_with() {
+  local program=$1
+  shift
+  if command -v "$program" >/dev/null; then step "$@"; else skip "$*" "$program is not installed"; fi
+}
+
+# in_background FUNCTION: start a function in a process group of its own, and collect its output.
+in_background() {
+  set -m
+  "$1" >"$BACKGROUND_LOG" 2>&1 </dev/null &
+  background_pid=$!
+  set +m
+}
+
+# Wait for the background function, if there is one, print its output and return its exit code.
+finish_background() {
+  local code=0
+  [ -n "$background_pid" ] || return 0
+  wait "$background_pid" || code=$?
+  background_pid=""
+  cat "$BACKGROUND_LOG"
+  return "$code"
+}
+
+retry() {
+  local attempt
+  for attempt in 1 2 3; do
+    if "$@"; then return 0; fi
+    echo "attempt $attempt of 3 failed: $*" >&2
+    sleep "$((attempt * 5))"
+  done
+  return 1
+}
+
+# run_installer PROGRAM: install an optional program that Debian does not package.
+run_installer() {
+  if [ "$(id -u)" = 0 ] && ! command -v "$1" >/dev/null && [ -x "$INSTALLERS/$1/install" ]; then
+    retry "$INSTALLERS/$1/install"
+  fi
+}
+
+install_tools() {
+  local tool missing=()
+  for tool in shellcheck curl openssl make; do
+    command -v "$tool" >/dev/null || missing+=("$tool")
+  done
+  find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)
+  # nftables, Prometheus, Redis, nginx, HAProxy, a C compiler, faketime, Chromium and PowerShell
+  # are optional. Tests that need a missing one are skipped.
+  if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
+    command -v nft >/dev/null || missing+=(nftables)
+    command -v promtool >/dev/null || missing+=(prometheus)
+    command -v ip >/dev/null || missing+=(iproute2)
+    command -v redis-server >/dev/null || missing+=(redis-server)
+    command -v nginx >/dev/null || missing+=(nginx)
+    command -v haproxy >/dev/null || missing+=(haproxy)
+    command -v cc >/dev/null || missing+=(gcc libc6-dev)
+    command -v faketime >/dev/null || missing+=(faketime)
+    command -v chromium-headless-shell >/dev/null || missing+=(chromium-headless-shell fonts-dejavu-core)
+  fi
+  run_installer pwsh
+  [ ${#missing[@]} -gt 0 ] || return 0
+  echo "missing tools: ${missing[*]}"
+  if ! command -v apt-get >/dev/null || [ "$(id -u)" != 0 ]; then
+    die "install these tools first: ${missing[*]}"
+  fi
+  install_without_services "${missing[@]}"
+}
+
+# Debian starts a server when it installs the package, unless policy-rc.d forbids that. The tests
+# start their own servers. An existing policy is left as it is.
+install_without_services() (
+  policy=/usr/sbin/policy-rc.d
+  if [ ! -e "$policy" ]; then
+    trap 'rm -f "$policy"' EXIT
+    printf '#!/bin/sh\nexit 101\n' >"$policy"
+    chmod +x "$policy"
+  fi
+  export DEBIAN_FRONTEND=noninteractive
+  retry apt-get update -q
+  retry apt-get install -q -y --no-install-recommends "$@"
+)
+
+# from_conda PROGRAM PACKAGE: install .run/PROGRAM/bin/PROGRAM from conda-forge, if micromamba is there.
+from_conda() {
+  if [ ! -x ".run/$1/bin/$1" ] && command -v micromamba >/dev/null; then
+    rm -rf ".run/$1" # An interrupted installation leaves a partial directory.
+    micromamba create --quiet --yes --no-pyc --prefix "$ROOT/.run/$1" --override-channels --channel conda-forge "$2"
+  fi
+}
+
+# preinstall VENV PYTHON FILE...: create an environment if necessary, and fill it with uv. This only
+# saves time. pip checks the environment afterward, and installs whatever is missing.
+preinstall() {
+  local environment=$1 python=$2 file arguments=() uv=(.run/uv/bin/uv --quiet --no-python-downloads)
+  shift 2
+  for file in "$@"; do arguments+=(-r "$file"); done
+  { [ -d "$environment" ] || "${uv[@]}" venv --no-project --seed --python "$(command -v "$python")" "$environment"; } &&
+    "${uv[@]}" pip install --python "$environment" "${arguments[@]}" ||
+    echo "uv could not fill $environment, so pip will"
+}
+
+# The tests are limited by CPU time. A Python that was built without optimizations, as pyenv does by
+# default, needs about a quarter more of it, so conda-forge's build runs the tests instead.
+create_test_environment() {
+  local python built_by_conda=$ROOT/.run/python$OLDEST_PYTHON/bin/python3
+  python=$(find_python)
+  if [ -z "${PYTHON:-}" ] && [ ! -d "$VENV" ] &&
+    [[ $("$python" -m sysconfig) != *--enable-optimizations* ]]; then
+    retry from_conda "python$OLDEST_PYTHON" "python=$OLDEST_PYTHON"
+    [ ! -x "$built_by_conda" ] || python=$built_by_conda
+  fi
+  preinstall "$VENV" "$python" "${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt
+}
+
+# python_of VERSION: print an interpreter of that version, or fail if this machine has none.
+python_of() {
+  local candidate
+  for candidate in "python$1" "$HOME/.pyenv/versions/$1."*/bin/python3 "$ROOT/.run/python$1/bin/python3"; do
+    if "$candidate" -c 'import ensurepip, venv' 2>/dev/null; then
+      printf '%s\n' "$candidate"
+      return 0
+    fi
+  done
+  return 1
+}
+
+# pytest_in VENV ARGUMENT...: run tests in another environment than that of scripts/test.sh.
+pytest_in() {
+  local environment=$1
+  shift
+  SSL_CERT_FILE=/dev/null "$environment/bin/python" -m testkit.supervisor \
+    "$environment/bin/python" -m pytest -q -n "${TEST_WORKERS:-3}" --dist loadfile --max-worker-restart=0 \
+    -p testkit.hangs -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection --hypothesis-profile=ci "$@"
+}
+
+# check_clients VERSION: run the client tests, because the clients run in the application's Python.
+check_clients() {
+  local python environment=.run/clients$1
+  local files=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit/requirements-callers.txt)
+  if [[ $("$VENV/bin/python" --version) == "Python $1."* ]]; then
+    echo "All tests have already run on Python $1."
+  elif python=$(python_of "$1"); then
+    preinstall "$environment" "$python" "${files[@]}"
+    "$python" scripts/environment.py "$environment" "${files[@]}"
+    pytest_in "$environment" @.ci/client-tests.txt
+  else
+    skip "check_clients $1" "Python $1 is not installed"
+  fi
+}
+
+# Give the calling background function only the CPU time that the tests leave unused.
+lower_priority() {
+  renice -n 19 -p "$(exec sh -c 'echo $PPID')" >/dev/null
+}
+
+# install_python VERSION
+install_python() {
+  python_of "$1" >/dev/null || timed retry from_conda "python$1" "python=$1"
+}
+
+lint() {
+  local target
+  timed preinstall .run/lint "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}" .ci/requirements.txt docs/site/requirements.txt
+  for target in style types layers security shell; do step make "$target"; done
+  command -v actionlint >/dev/null || timed retry from_conda actionlint actionlint=1.7.12
+  PATH=$PATH:$ROOT/.run/actionlint/bin step_with actionlint make workflows
+}
+
+# Run the README's test command, and then install the packages of the `full` tests.
+run_quick_suite() {
+  step ./scripts/test.sh
+  kill -0 "$background_pid" 2>/dev/null || finish_background # Report a failed linter early.
+  timed preinstall "$VENV" "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}"
+}
+
+check_walkthrough() {
+  local running
+  # The walkthrough retries no request, so a stall on a busy machine must not cause an election.
+  LOCK_MANAGER_ELECTION_TIMEOUT_MS=2000 ./scripts/start.sh all
+  ./scripts/demo.sh all
+  ./scripts/stop.sh all
+  running=$(nodes list all)
+  [ -z "$running" ] || die "still running: $running"
+}
+
+clean_up() {
+  local code=$?
+  trap - EXIT
+  if [ -n "$background_pid" ] && kill -TERM -- "-$background_pid" 2>/dev/null; then
+    wait "$background_pid" || true
+  fi
+  [ ! -x "$VENV/bin/python" ] || nodes stop all >/dev/null
+  exit "$code"
+}
+
+# open_logs DIRECTORY: keep the logs of this run in DIRECTORY, and continue its PASSED_LOG.
+open_logs() {
+  mkdir -p "$1"
+  BACKGROUND_LOG=$1/background.log SKIPPED_LOG=$1/skipped.log PASSED_LOG=$1/passed.log
+  REVISION=$(git describe --always --dirty --exclude '*')
+  : >"$SKIPPED_LOG"
+  touch "$PASSED_LOG"
+  earlier_steps=$(cat "$PASSED_LOG")
+}
+
+# Install the tools and the test environment.
+set_up() {
+  trap clean_up EXIT
+  trap 'exit 130' INT TERM
+  [ "$(git rev-parse --is-shallow-repository)" = false ] ||
+    die "the upgrade tests need the whole git history: run git fetch --unshallow"
+  timed install_tools
+  timed prepare .run/uv .ci/requirements-uv.txt
+  timed create_test_environment
+}
+
+print_summary() {
+  printf '\n### passed in %s s, with %d steps skipped\n' "$SECONDS" "$(wc -l <"$SKIPPED_LOG")"
+  cat "$SKIPPED_LOG"
+  [ -z "$earlier_steps" ] ||
+    printf '### This run was resumed. These steps passed earlier, on these revisions:\n%s\n' "$earlier_steps"
+}

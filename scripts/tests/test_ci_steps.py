@@ -1,0 +1,51 @@
+"""The release run resumes after a failed step, and the lists of CI's tests name existing files."""
+
+import subprocess
+import sys
+
+import pytest
+
+from scripts.tests.sandbox import ROOT
+
+PIPELINE = """
+set -euo pipefail
+. .ci/lib.sh
+git() { echo "$REVISION_FOR_TEST"; }
+work() { echo "$1" >>"$LOGS/calls"; [ "$1" != "$FAILING" ]; echo "$1 ended" >>"$LOGS/calls"; }
+lint() { step work lint; }
+open_logs "$LOGS"
+timed work install
+step work first
+in_background lint
+finish_background
+step work last
+print_summary
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="CI runs in bash")
+@pytest.mark.parametrize(
+    ("failing", "repeated"), [("lint", ["lint", "last"]), ("last", ["last"])], ids=["lint", "last"]
+)
+def test_resumed_run_starts_at_the_failed_step(tmp_path, failing, repeated):
+    def run(revision, failing):
+        (tmp_path / "calls").write_text("")
+        variables = [f"LOGS={tmp_path}", f"FAILING={failing}", f"REVISION_FOR_TEST={revision}"]
+        command = ["env", *variables, "bash", "-c", PIPELINE]
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        return result, (tmp_path / "calls").read_text().splitlines()
+
+    failed, calls = run("broken", failing)
+    assert (failed.returncode, calls[-1]) == (1, failing)
+    resumed, calls = run("fixed", "")
+    assert resumed.returncode == 0, resumed.stderr
+    assert calls[::2] == ["install", *repeated]
+    assert "broken work first" in resumed.stdout.partition("was resumed")[2]
+
+
+@pytest.mark.parametrize("name", ["gate-tests.txt", "client-tests.txt"])
+def test_listed_tests_exist(name):
+    lines = (ROOT / ".ci" / name).read_text("utf-8").splitlines()
+    paths = [path for line in lines for path in line.partition("#")[0].split()]
+    assert paths
+    assert [path for path in paths if not (ROOT / path.partition("::")[0]).exists()] == []
