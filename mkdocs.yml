@@ -148,6 +148,7 @@ nav:
           - Audit log: secure-app-py/docs/audit.md
           - Production checklist: secure-app-py/docs/checklist.md
   - Reference:
+      - Fault model: docs/fault-model.md
       - Lock manager:
           - Guarantees: distributed-lock-py/docs/guarantees.md
           - Python API: reference/lock/python.md
@@ -181,7 +182,6 @@ nav:
       - Sizing: docs/sizing.md
       - pytest fixtures: reference/fixtures.md
       - Glossary: docs/glossary.md
-      - Upgrade notes: docs/upgrade-notes.md
       - Changelog: CHANGELOG.md
   - Design:
       - Architecture: docs/architecture.md
