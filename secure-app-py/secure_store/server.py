@@ -288,7 +288,7 @@ async def run_node(
         is_preferred=config.replica is not None,
     )
     lifecycle = directory.lifecycle
-    inquiries = create_inquiries(lifecycle, tls)
+    inquiries = create_inquiries(lifecycle, tls, on_outdated_peer=directory.record_outdated_peer)
     node = StoreNode(
         config,
         state,
@@ -330,6 +330,7 @@ async def run_node(
         access_digests=AccessDigests(access_files).current,
         lifecycle=lifecycle,
         suspension=lambda: state.standing.suspension,
+        on_outdated_peer=directory.record_outdated_peer,
     )
     peer_route = Route(
         "GET",

@@ -130,10 +130,7 @@ async def set_value(context: RequestContext) -> Response:
     access.require(context, "write", key)
     response_body = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
-    # A retry gets the value from its own request. A node of release 0.4.0 replays the cached body
-    # instead, so the log record must include the value for it. This node's tables never do.
-    is_upgraded = context.service.writes.may_use_sessions()
-    cached_body = strip_value(response_body) if is_upgraded else response_body
+    cached_body = strip_value(response_body)  # A retry gets the value from its own request.
     _, headers = await submit_write(context, (op,), lambda _: cached_body, key=key)
     return Response(response_body, 200, headers)
 
@@ -289,17 +286,11 @@ def _build_idempotency(context: RequestContext, key: str, *, has_conditions: boo
     expires_ms = service.clock.now_ms() + IDEMPOTENCY_TTL_MS
     hasher, principal_name = service.authenticator.scope_hasher(), context.principal.name
     plain, grouped = hasher.hash(principal_name, key)
-    scope_hash, other_hash = (
-        (grouped, plain) if service.writes.may_group_responses() else (plain, grouped)
-    )
     if (numbered := parse_key(key)) is None:
-        return Idempotency(scope_hash, request_hash, expires_ms, other_hash)
+        return Idempotency(grouped, request_hash, expires_ms, plain)
     session_id, number = numbered
     session_hash = hasher.hash_session(principal_name, session_id)
-    uses_session = service.writes.may_use_sessions()
-    return Idempotency(
-        scope_hash, request_hash, expires_ms, other_hash, session_hash, number, uses_session
-    )
+    return Idempotency(grouped, request_hash, expires_ms, plain, session_hash, number)
 
 
 async def list_keys(context: RequestContext) -> Response:

@@ -251,12 +251,6 @@ class WriteGate(Protocol):
     async def ensure_bootstrapped(self) -> None:
         """Make sure that the cluster and its token key exist."""
 
-    def may_use_sessions(self) -> bool:
-        """Return whether both nodes support sessions, and cached responses without values."""
-
-    def may_group_responses(self) -> bool:
-        """Return whether the other node is connected and looks up grouped scope hashes too."""
-
 
 class KeyRotation(Protocol):
     """The rotation of the encryption keys."""

@@ -12,7 +12,7 @@ PEER_TIMEOUT_S = 1.0
 
 
 class _TokenPage(msgspec.Struct, frozen=True):
-    static: list[str]  # Error responses and nodes of release 0.4.0 lack this field.
+    static: list[str]  # Error responses lack this field.
 
 
 async def describe_validity(context: RequestContext, name: str) -> list[str]:

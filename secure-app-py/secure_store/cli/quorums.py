@@ -1,4 +1,4 @@
-"""The store's rules for `status --safe_to_stop`. They use only fields that 0.4.0 reports too."""
+"""The store's rules for `status --safe_to_stop`."""
 
 from __future__ import annotations
 

@@ -185,7 +185,7 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
             "" if token["uses_left"] is None else str(token["uses_left"]),
             token["parent"] or "",
             token["name"],
-            ",".join(token.get("limited_by", ())),
+            ",".join(token["limited_by"]),
         )
         for token in tokens
     ]

@@ -536,7 +536,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             response = await self._mutate("POST", "/tokens/adopt", body)
             tokens += response.body["tokens"]
             approles += response.body["approles"]
-            limits.update(response.body.get("limited_by", ()))
+            limits.update(response.body["limited_by"])
             if not response.body["more"]:
                 return Adopted(tokens, approles, response.degraded, tuple(sorted(limits)))
 

@@ -17,9 +17,10 @@ from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.policy import PolicySet, Rule
 
 # In a stored policy, this rule adds `destroy` to the verbs of the rule before it. Its pattern
-# matches no valid key, so a node of the previous release stores the rule and otherwise ignores it.
+# matches no valid key, so no user's rule can be mistaken for it.
 _DESTROY_MARKER = Rule(INTERNAL_PREFIX + "destroy", ())
-# As the last rule of a stored policy, this marks the policy as deleted.
+# As the last rule of a stored policy, this marks the policy as deleted. Release 0.5.0 put the
+# role's base rules before it, and they are ignored.
 _DELETION_MARKER = Rule(INTERNAL_PREFIX + "deleted", ())
 
 
@@ -45,9 +46,8 @@ class KeySettings(msgspec.Struct, frozen=True, array_like=True):
 class MarkDeleted(msgspec.Struct, frozen=True, array_like=True, tag="delete"):
     """Soft-delete or undelete a version, or change a key's settings.
 
-    If `settings` is present, `version` is 0 and `deleted_ms` is the time of the change. Settings
-    have no change type of their own, because a node of the previous release could not decode one.
-    Such a node reads this change as the deletion of a nonexistent version.
+    If `settings` is present, `version` is 0 and `deleted_ms` is the time of the change. The
+    stored format has no separate change type for settings.
     """
 
     key: str
@@ -106,7 +106,7 @@ class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
 
     @classmethod
     def from_rules(cls, role: str, rules: tuple[Rule, ...]) -> PutPolicy:
-        """Build the change, in a form that the previous release can decode."""
+        """Build the change that stores `rules`, with a marker in place of each `destroy` verb."""
         stored_rules: list[Rule] = []
         for rule in rules:
             other_verbs = tuple(verb for verb in rule.verbs if verb != "destroy")
@@ -116,13 +116,9 @@ class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
         return cls(role, tuple(stored_rules))
 
     @classmethod
-    def for_deletion(cls, role: str, base_rules: tuple[Rule, ...]) -> PutPolicy:
-        """Build the change that deletes a stored policy.
-
-        A node of release 0.4.0 cannot delete one. It stores `base_rules`, which are the rules that
-        now apply on the primary, and recognizes the deletion when it is upgraded.
-        """
-        return cls.from_rules(role, (*base_rules, _DELETION_MARKER))
+    def for_deletion(cls, role: str) -> PutPolicy:
+        """Build the change that deletes a stored policy."""
+        return cls(role, (_DELETION_MARKER,))
 
     @property
     def is_deletion(self) -> bool:

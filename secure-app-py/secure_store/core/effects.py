@@ -34,8 +34,7 @@ class Repair(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The replication state that a node stores on disk. It is always written atomically.
 
-    Default values are not stored, so earlier releases can read the state of a pair without a
-    witness.
+    Default values are not stored.
     """
 
     # `UNJOINED` until the node bootstraps a cluster or follows a primary, and never again after.

@@ -6,8 +6,8 @@ write-ahead log and in the next checkpoint.
 
 The *grouped* hash starts with a hash of the key's first characters instead. Keys that start with
 the time, as those of the 0.4.0 client, ULIDs and version 7 UUIDs do, therefore fill the same few
-pages. Earlier releases look up only the plain hash, so a primary stores a response under the
-grouped one only while it is connected to a replica that knows both. A lookup tries both.
+pages. A primary stores responses under the grouped hash. Releases up to 0.5.0 also stored them
+under the plain one, so a lookup tries both.
 
 The Python client numbers its requests (see nodekit's `sessions.py`). Their responses are stored
 under the hash of the principal and the *session*, so that each replaces the previous one.

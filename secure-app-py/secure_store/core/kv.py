@@ -204,7 +204,7 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
 
     A new version evicts the oldest ones beyond the key's version limit.
 
-    A primary of an earlier release repeats a version number if damage has hidden the key from it.
+    A record of an earlier release repeats a version number if damage hid the key from its primary.
     That write was acknowledged, so it replaces the versions from its number on.
     """
     if isinstance(change, PutValue):

@@ -26,7 +26,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """The stand-in for a large value.
 
     The chunks are encrypted with `chunk_key`. Access to the manifest therefore controls access to
-    the value, also on a node of the previous release, which does not hide internal keys.
+    the value.
     """
 
     upload_id: str

@@ -57,7 +57,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     epoch: Seq
     last: Position
     url: Annotated[str, Meta(max_length=512)]
-    log_id: Name = ""  # See `PairState.log_id`. Earlier releases omit it.
+    log_id: Name  # See `PairState.log_id`.
 
 
 class Reject(msgspec.Struct, frozen=True, tag="refuse"):
@@ -109,7 +109,7 @@ class SnapshotBegin(msgspec.Struct, frozen=True, tag="snapshot_begin"):
 
     position: Position
     set_aside: bool  # The replica's log may have diverged, so it must quarantine its data.
-    size_bytes: Seq = 0  # The space that the data takes on the primary. Earlier releases omit it.
+    size_bytes: Seq  # The space that the data takes on the primary.
 
 
 class SnapshotRows(msgspec.Struct, frozen=True, tag="snapshot_rows"):

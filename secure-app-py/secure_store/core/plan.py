@@ -28,7 +28,7 @@ from secure_store.core.idempotency import MAX_CACHED_RESPONSES
 from secure_store.core.kv import KeyState
 from secure_store.core.policy import PolicySet
 from secure_store.core.token_capacity import LimitExceededError, make_room
-from secure_store.core.tokens import FILE_PREFIX, Adoption, TokenSet, is_static
+from secure_store.core.tokens import Adoption, TokenSet, is_static
 from secure_store.vendor.nodekit.sessions import is_retry
 
 MAX_TXN_OPS = 1024  # Limit on the operations in a client's transaction.
@@ -148,21 +148,19 @@ class Idempotency(msgspec.Struct, frozen=True):
     See `core/idempotency.py` for the two forms of a scope hash.
     """
 
-    scope_hash: bytes  # Covers the principal and the idempotency key.
+    scope_hash: bytes  # The grouped hash of the principal and the idempotency key.
     request_hash: bytes
     expires_ms: int
-    other_scope_hash: bytes = b""  # The other form, which an earlier attempt may have used.
+    plain_scope_hash: bytes = b""  # Releases up to 0.5.0 may have stored the response under it.
     session_hash: bytes = b""  # Covers the principal and the session of a numbered request.
     number: int = 0  # The number within that session, or 0 for any other key.
-    # Whether the response is stored under `session_hash` instead of `scope_hash`.
-    uses_session: bool = False
 
     def to_change(self, body: bytes, version: int) -> CacheResponse:
         """Return the change that caches the response."""
-        name, number = (
-            (self.session_hash, self.number) if self.uses_session else (self.scope_hash, 0)
+        name = self.session_hash if self.number else self.scope_hash
+        return CacheResponse(
+            name, self.request_hash, 200, body, version, self.expires_ms, self.number
         )
-        return CacheResponse(name, self.request_hash, 200, body, version, self.expires_ms, number)
 
 
 class Condition(msgspec.Struct, frozen=True):
@@ -346,8 +344,8 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
 def find_cached_response(idempotency: Idempotency, view: HeadView) -> CachedResponse | None:
     """Return the latest cached response to an earlier attempt. It may have expired.
 
-    A numbered request is looked up under its scope hashes too, because an earlier attempt may have
-    reached a primary that did not use sessions.
+    A numbered request is looked up under its scope hashes too, because a primary of release 0.5.0
+    stores its response there until it has been connected to its replica.
 
     Raises:
         SupersededError: The request's session has continued with a higher number.
@@ -357,7 +355,7 @@ def find_cached_response(idempotency: Idempotency, view: HeadView) -> CachedResp
         if latest is not None and is_retry(idempotency.number, latest.number):
             return latest
     cached = view.head_cached_response(idempotency.scope_hash)
-    other = view.head_cached_response(idempotency.other_scope_hash)
+    other = view.head_cached_response(idempotency.plain_scope_hash)
     if cached is None or (other is not None and other.expires_ms > cached.expires_ms):
         return other
     return cached
@@ -387,7 +385,7 @@ def _plan_op(
     if isinstance(op, DeletePolicyOp):
         if op.role not in view.head_policies.stored:
             raise kv.MissingError
-        return [PutPolicy.for_deletion(op.role, view.head_policies.base_rules(op.role))], 0
+        return [PutPolicy.for_deletion(op.role)], 0
     if isinstance(op, AccessOp):
         return _plan_access_op(op, view.head_tokens, now_ms), 0
     change, version = _plan_key_op(op, updated_states, view, now_ms, has_condition=has_condition)
@@ -399,10 +397,6 @@ def _plan_access_op(op: AccessOp, tokens: TokenSet, now_ms: int) -> list[Change]
         case RevokeOp(accessor):
             if accessor not in tokens:
                 raise kv.MissingError
-            if accessor.startswith(FILE_PREFIX):
-                # Name each child, because a node of the previous release also counts an adopted
-                # token as a child of its former parent.
-                return [RevokeToken(child) for child in tokens.children(accessor)]
             return [RevokeToken(accessor)]
         case RenewOp():
             return [_plan_renewal(op, tokens, now_ms)]

@@ -62,7 +62,7 @@ def with_static_names(ceilings: RoleSets, static_names: tuple[str, ...]) -> Role
     """Return the ceilings to store for a credential that has no parent token, such as an AppRole.
 
     The names of its static ancestors are added to the last set of roles. They are not valid role
-    names and therefore grant nothing, so a node of the previous release keeps and ignores them.
+    names and therefore grant nothing.
     """
     return (*ceilings[:-1], (*ceilings[-1], *static_names))
 
@@ -216,10 +216,6 @@ class TokenSet:
     def has_children(self, parent: str) -> bool:
         """Return whether a token or an AppRole has any children."""
         return parent in self._children
-
-    def children(self, parent: str) -> list[str]:
-        """Return the accessors of the children of a token or an AppRole."""
-        return sorted(self._children.get(parent, ()))
 
     def latest_child_expiry_ms(self, accessor: str) -> int:
         """Return the time when the last child of a token expires, or 0 if it has no children."""

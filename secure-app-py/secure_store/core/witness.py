@@ -67,7 +67,7 @@ class Renew(msgspec.Struct, frozen=True, tag="renew"):
     node_id: Name
     revision: Seq  # The witness stores the report only if it is newer than its record.
     replica_id: Name  # The replica that is in step, or "" to withdraw it.
-    decided_seq: Seq = 0  # The last decided record. Earlier releases omit it.
+    decided_seq: Seq  # The last decided record.
 
 
 class Claim(msgspec.Struct, frozen=True, tag="claim"):
@@ -81,7 +81,7 @@ class Claim(msgspec.Struct, frozen=True, tag="claim"):
     revision: Seq  # From a primary: its latest report, which reveals a delayed claim.
     is_primary: bool  # The sender is the primary of `epoch`, and cannot reach its replica.
     handed_over: bool  # The primary of `epoch` has stopped serving in favor of the sender.
-    last_seq: Seq | None = None  # The end of the sender's log. Earlier releases omit it.
+    last_seq: Seq  # The end of the sender's log.
 
 
 WitnessRequest = Inquire | Renew | Claim
@@ -183,7 +183,7 @@ def _claim(state: WitnessState, request: Claim, now_ms: int) -> str:
     is_repeated = (record.epoch, record.primary_id) == (request.epoch + 1, request.node_id)
     if not is_repeated and (reason := _ineligibility_reason(record, request)):
         return reason
-    if request.last_seq is not None and (request.epoch, request.last_seq) < state.decided:
+    if (request.epoch, request.last_seq) < state.decided:
         return "This node lacks records that the primary has decided"
     if now_ms < state.lease_until_ms and not (request.is_primary or request.handed_over):
         return "The primary still holds a lease from the witness"

@@ -17,6 +17,7 @@ from secure_store.storage.inspection import StoredData, describe_log
 from secure_store.vendor.nodekit.lifecycle.decision import find_duplicate
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report, State
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER
 
 DUPLICATE = "Another process runs as this node"
 
@@ -30,7 +31,6 @@ class Directory:
     Attributes:
         lifecycle: The directory's state.
         stored: The latest inspection.
-        has_earlier_peer: Whether the peer runs release 0.4.0, which sends no reports.
     """
 
     def __init__(self, config: Config) -> None:
@@ -47,7 +47,7 @@ class Directory:
         self.lifecycle.members = self._list_members
         self.lifecycle.on_change = self._report_standing
         self.stored = StoredData(Inspection(Condition.UNREADABLE))
-        self.has_earlier_peer = False
+        self._has_outdated_peer = False  # See `record_outdated_peer`.
         self._has_met_peer = False
         self._order_problem: str | None = None  # See `confirm_peer_order`.
         self._config = config
@@ -79,7 +79,8 @@ class Directory:
         """Return the lifecycle's reason, unless the node only waits for its first primary."""
         lifecycle = self.lifecycle
         is_new = lifecycle.condition is Condition.EMPTY and lifecycle.state is State.WAITING
-        if is_new and not any(peer.cluster_id for peer in lifecycle.running_peers()):
+        has_known_cluster = any(peer.cluster_id for peer in lifecycle.running_peers())
+        if is_new and not (has_known_cluster or self._has_outdated_peer):
             return None
         return lifecycle.not_ready_reason
 
@@ -90,13 +91,34 @@ class Directory:
         therefore waits for the report of the second.
         """
         self._order_problem = self._find_order_problem()
-        self.lifecycle.may_bootstrap = self._config.primary is None and not self._order_problem
-        self.lifecycle.refresh()
+        self._update_may_bootstrap()
         return self._order_problem is None
+
+    def record_outdated_peer(self) -> None:
+        """Keep an empty node from bootstrapping beside a peer of release 0.4.0 or earlier.
+
+        Such a peer sends no report, but may have a cluster. The rule still applies while that peer
+        is stopped for its upgrade, and ends with its first report.
+        """
+        if not self._has_outdated_peer:
+            self._has_outdated_peer = True
+            self._update_may_bootstrap()
+
+    def check_outdated_peer(self) -> bool:
+        """Return whether the peer is known to be outdated, and forget that once it has reported."""
+        if self._has_outdated_peer and find_peer(self.lifecycle.running_peers()) is not None:
+            self._has_outdated_peer = False
+            self._update_may_bootstrap()
+        return self._has_outdated_peer
+
+    def _update_may_bootstrap(self) -> None:
+        is_blocked = self._order_problem or self._has_outdated_peer
+        self.lifecycle.may_bootstrap = self._config.primary is None and not is_blocked
+        self.lifecycle.refresh()
 
     def _find_order_problem(self) -> str | None:
         config, peer = self._config, find_peer(self.lifecycle.running_peers())
-        if self.lifecycle.condition is not Condition.EMPTY or self.has_earlier_peer:
+        if self.lifecycle.condition is not Condition.EMPTY:
             return None
         if peer is None:
             return config.replica and (
@@ -127,9 +149,11 @@ class Directory:
 
     def inquiry_urls(self) -> list[str]:
         """Return the peer's URL while no link would bring the report that this node needs."""
+        has_outdated_peer = self.check_outdated_peer()
         if self._engine is None or self._engine.state.needs_link or self._engine.state.session:
             return []
-        self._has_met_peer |= find_peer(self.lifecycle.running_peers()) is not None
+        has_report = find_peer(self.lifecycle.running_peers()) is not None
+        self._has_met_peer |= has_report or has_outdated_peer
         is_settled = self._has_met_peer or self._engine.state.last_contact_ms is not None
         is_waiting = self.lifecycle.condition is Condition.EMPTY or self.standing().suspension
         return self.peer_urls() if is_waiting or not is_settled else []
@@ -190,6 +214,8 @@ class Directory:
         return facts
 
     def _find_missing_proof(self, reports: Sequence[Report]) -> str | None:
+        if self._has_outdated_peer:
+            return f"The other node is refused, because {OUTDATED_PEER}"
         if self._order_problem:
             return self._order_problem
         state, condition, peer = self._state, self.lifecycle.condition, find_peer(reports)
@@ -208,8 +234,6 @@ class Directory:
                 required_seq=max(sighted_seq, self.stored.acknowledged_seq),
                 is_replicated=is_damaged and marker.is_replicated,
             )
-        elif self.has_earlier_peer and is_damaged and marker.peer_has_all_writes:
-            gap = None
         elif self.peer_urls():
             gap = f"The node is waiting for {state.peer_id or 'the other node'}"
         else:

@@ -91,7 +91,9 @@ class Startup:
         self._keyring = keyring
         self._tls = tls
         self._known_damage = known_damage
-        self._inquiries = create_inquiries(self._lifecycle, tls)
+        self._inquiries = create_inquiries(
+            self._lifecycle, tls, on_outdated_peer=directory.record_outdated_peer
+        )
 
     async def run(
         self, listening_socket: socket.socket, witness_tls: Tls | None, stop: asyncio.Event
@@ -155,7 +157,8 @@ class Startup:
 
     def _is_usable(self, lifecycle: Lifecycle) -> bool:
         """Return whether to proceed. An outdated node opens, so that it can be promoted."""
-        self._directory.has_earlier_peer = bool(self._inquiries.without_reports)
+        if self._directory.check_outdated_peer() and lifecycle.condition is Condition.EMPTY:
+            return False
         if len(self._config.peers) > 1 and not self._directory.confirm_peer_order():
             return False
         if lifecycle.condition is Condition.DAMAGED:

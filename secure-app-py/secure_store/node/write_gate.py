@@ -14,7 +14,6 @@ from secure_store.node.engine import Engine
 from secure_store.node.routing import Routing
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.disk_reserve import DiskReserve
-from secure_store.transport.link import GROUPED_SCOPES_VERSION, SESSIONS_VERSION
 
 log = logging.getLogger(__name__)
 
@@ -83,18 +82,6 @@ class WriteGate:
         if self._view.token_key is None:
             # Released `error` value: the cluster has not been bootstrapped.
             raise plan.WriteRejectedError("The store is not founded yet", not_primary=False)
-
-    def may_group_responses(self) -> bool:
-        """Return whether the other node is connected and looks up grouped scope hashes too."""
-        return self._engine.links.version >= GROUPED_SCOPES_VERSION
-
-    def may_use_sessions(self) -> bool:
-        """Return whether every node that may receive a retry supports `SESSIONS_VERSION`.
-
-        A node is never downgraded, so its version remains known while it is disconnected.
-        """
-        version = self._engine.links.last_version
-        return version >= SESSIONS_VERSION if version else not self._engine.peer_url
 
     def is_disk_full(self) -> bool:
         """Return whether only the disk reserve is left, or a commit lacks space."""

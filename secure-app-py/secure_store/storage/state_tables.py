@@ -381,7 +381,7 @@ class StateTables(Connection):
     def put_cached_responses(self, responses: dict[str, StoredResponse]) -> None:
         """Insert or replace cached responses by name.
 
-        The records and snapshots of a pair with a 0.4.0 node have values in their responses. Those
+        Records and snapshots from releases up to 0.5.0 can have values in their responses. Those
         values are not stored.
         """
         index = self.row_index

@@ -36,7 +36,7 @@ from secure_store.core.effects import (
 )
 from secure_store.storage.commit_scheduler import CommitScheduler
 from secure_store.storage.database import Database
-from secure_store.storage.response_cleanup import ResponseCleanup
+from secure_store.storage.legacy.response_cleanup import ResponseCleanup
 from secure_store.storage.saved_watermark import SavedWatermark
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.storage.transactions import Transactions

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from functools import partial
 
-from secure_store.transport.link import PEER_PATH, PEER_SERVICE, check_pin
+from secure_store.transport.link import PEER_PATH, PEER_SERVICE, check_pin, indicates_outdated_peer
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.lifecycle.gate import Inquiries
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
@@ -14,15 +14,28 @@ INTERVAL_S = 0.5  # Shorter than the lifetime of a report. Each inquiry costs an
 TIMEOUT_S = 5.0
 
 
+class _Inquiries(Inquiries):
+    """Inquiries that report an outdated peer, which sends no report of its own."""
+
+    on_outdated_peer: Callable[[], None]
+
+    async def _on_attempt(self, url: str, error: Exception) -> None:
+        if indicates_outdated_peer(error):
+            self.on_outdated_peer()
+        await super()._on_attempt(url, error)
+
+
 def create_inquiries(
     lifecycle: Lifecycle,
     tls: Tls,
     urls: Collection[str] = (),
     service: str = PEER_SERVICE,
     path: str = PEER_PATH,
+    *,
+    on_outdated_peer: Callable[[], None] = lambda: None,
 ) -> Inquiries:
     """Return inquiries that accept only the certificates that `tls` pins."""
-    return Inquiries(
+    inquiries = _Inquiries(
         lifecycle,
         service,
         urls,
@@ -30,6 +43,8 @@ def create_inquiries(
         client_ssl=lambda: tls.client,
         authenticate=partial(check_pin, tls),
     )
+    inquiries.on_outdated_peer = on_outdated_peer
+    return inquiries
 
 
 async def inquire_periodically(inquiries: Inquiries, urls: Callable[[], Collection[str]]) -> None:

@@ -30,16 +30,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
-from secure_store.core.messages import (
-    DISK_FULL,
-    DISK_SLOW,
-    Hello,
-    LeaseRequest,
-    Message,
-    Resign,
-    TakeoverOffer,
-    Welcome,
-)
+from secure_store.core.messages import DISK_FULL, DISK_SLOW, Hello, Message, Welcome
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
@@ -47,24 +38,21 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
+from secure_store.vendor.nodekit.peers.frames import FrameStream
+from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, Handshake, OutdatedPeerError
+from secure_store.vendor.nodekit.peers.proofs import LinkProofs
 
 log = logging.getLogger(__name__)
 
 PEER_NAME = "the peer"  # In warnings.
 PEER_SERVICE = "secure-store"
 PEER_PATH = "/peer/stream"
-LEASE_VERSION = 2  # The protocol version that added `LeaseRequest` and `LeaseGrant`.
-STEP_DOWN_VERSION = 3  # The protocol version that added `TakeoverOffer` and `Resign`.
-GROUPED_SCOPES_VERSION = 4  # The protocol version that added grouped scope hashes.
-SESSIONS_VERSION = 5  # The protocol version that added sessions and responses without values.
-_MIN_VERSIONS: dict[type, int] = {
-    LeaseRequest: LEASE_VERSION,
-    TakeoverOffer: STEP_DOWN_VERSION,
-    Resign: STEP_DOWN_VERSION,
-}
+PROTOCOL_VERSION = 5
 NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the peer's certificate.
 SELF_CONNECTION = "This is the node itself"
 CONNECTION_BROKEN = "the connection breaks"  # The peer closed it without giving a reason.
+# Release 0.1.0 uses a WebSocket, so its connections fail before the handshake.
+_SPEAKS_FIRST_PROTOCOL = f"speaks the protocol of another release: {OUTDATED_PEER}"
 MAX_REJECTED_HOSTS = 64  # How many hosts' certificate errors are remembered.
 CLOSE_TIMEOUT_S = 0.5  # Time to flush a closing link.
 PROBE_INTERVAL_S = 0.5
@@ -93,7 +81,7 @@ class _Incarnation(msgspec.Struct):
     """
 
     name: str
-    sync_delay_ms: int = 0  # See `DiskCondition.sync_delay_ms`. A 0.4.0 node omits this field.
+    sync_delay_ms: int  # See `DiskCondition.sync_delay_ms`.
 
 
 class _ErrorBody(msgspec.Struct):
@@ -106,6 +94,19 @@ class _ErrorBody(msgspec.Struct):
 
 WireMessage = Message | AuditCheckpoint
 _Link = connections.Link[str | None, _Incarnation, WireMessage | _Closing]
+
+
+class _PeerLinks(connections.PeerLinks[str | None, _Incarnation, WireMessage | _Closing]):
+    """Peer connections that report an outdated peer also if that peer has dialed."""
+
+    on_outdated_peer: Callable[[], None]
+
+    def _read_handshake(self, stream: FrameStream, proofs: LinkProofs) -> Handshake:
+        try:
+            return super()._read_handshake(stream, proofs)
+        except OutdatedPeerError:
+            self.on_outdated_peer()
+            raise
 
 
 @dataclass(slots=True)
@@ -122,7 +123,8 @@ class ReplicationLinks:
 
     While `is_full()` returns True, this node rejects its primary and reports a full disk. While
     `is_slow()` does, it keeps an open link but rejects new ones. So does a reason from
-    `suspension()`.
+    `suspension()`. `on_outdated_peer` is called for each handshake with a node of release 0.4.0 or
+    earlier.
     """
 
     def __init__(
@@ -139,37 +141,38 @@ class ReplicationLinks:
         access_digests: Callable[[], dict[str, bytes]] = dict,
         lifecycle: Lifecycle | None = None,
         suspension: Callable[[], str] = str,
+        on_outdated_peer: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_outdated_peer = on_outdated_peer
         self._suspension = suspension
         self._is_slow = is_slow
         self._is_full = is_full
         self._tls = tls
         self._monitor = monitor
-        self._incarnation = _Incarnation(secrets.token_hex(8))
+        self._incarnation = _Incarnation(secrets.token_hex(8), sync_delay_ms=0)
         self._on_up = on_up
         self._on_down = on_down
         self._on_frame = on_frame
-        self._links: connections.PeerLinks[str | None, _Incarnation, WireMessage | _Closing] = (
-            connections.PeerLinks(
-                PEER_SERVICE,
-                self._incarnation,
-                path=PEER_PATH,
-                message_type=WireMessage | _Closing,
-                key_of=lambda incarnation: incarnation.name,
-                admit=self._admit,
-                client_ssl=lambda: tls.client,
-                versions=(1, SESSIONS_VERSION),
-                on_up=self._on_link_up,
-                on_down=self._on_link_down,
-                on_batch=self._on_batch,
-                diagnose=self._diagnose,
-                name_of=lambda _: PEER_NAME,
-                cluster_clock=clock,
-                access_digests=access_digests,
-                lifecycle=lifecycle,
-                authenticate=partial(check_pin, tls),
-            )
+        self._links = _PeerLinks(
+            PEER_SERVICE,
+            self._incarnation,
+            path=PEER_PATH,
+            message_type=WireMessage | _Closing,
+            key_of=lambda incarnation: incarnation.name,
+            admit=self._admit,
+            client_ssl=lambda: tls.client,
+            versions=(PROTOCOL_VERSION, PROTOCOL_VERSION),
+            on_up=self._on_link_up,
+            on_down=self._on_link_down,
+            on_batch=self._on_batch,
+            diagnose=self._diagnose,
+            name_of=lambda _: PEER_NAME,
+            cluster_clock=clock,
+            access_digests=access_digests,
+            lifecycle=lifecycle,
+            authenticate=partial(check_pin, tls),
         )
+        self._links.on_outdated_peer = self._report_outdated_peer
         self.flush = self._links.flush
         self.peer_warnings = self._links.peer_warnings
         self._open: dict[_Link, _LinkInfo] = {}
@@ -182,8 +185,6 @@ class ReplicationLinks:
         # monitor clears the flag.
         self.needs_sync_delay = False
         self.opened_count = 0  # Also the number of the newest link.
-        self.version = 0  # The lowest protocol version of the open links, or 0 without a link.
-        self.last_version = 0  # The value of `version` after a link last opened, or 0 if none has.
 
     # Interface for the engine
 
@@ -200,9 +201,7 @@ class ReplicationLinks:
     def send(self, number: int, message: WireMessage) -> None:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
-        if link is None or link.version < _MIN_VERSIONS.get(type(message), 0):
-            return  # An earlier release does not know the message. No safety rule depends on it.
-        if not link.send(message):
+        if link is not None and not link.send(message):
             # The send queue is full. The reason keeps its released wording.
             self.close(number, "the link does not keep up")
 
@@ -250,7 +249,8 @@ class ReplicationLinks:
         is_upgraded = not self._is_stopped
         if request.headers.get("Upgrade") != connections.UPGRADE:
             is_upgraded = False
-            self._monitor.set_reason(f"the node from {host} speaks the protocol of another release")
+            self._monitor.set_reason(f"the node from {host} {_SPEAKS_FIRST_PROTOCOL}")
+            self._on_outdated_peer()
         try:
             return await self._links.accept(request)
         finally:
@@ -273,7 +273,6 @@ class ReplicationLinks:
         peer_location = self._target if link.is_outgoing else peer and peer[0]
         self.opened_count += 1
         self._open[link] = _LinkInfo(self.opened_count, peer_location or "")
-        self.version = self.last_version = min(other.version for other in self._open)
         self._usable[self.opened_count] = link
         self._on_up(self.opened_count, link.is_outgoing)
 
@@ -296,12 +295,15 @@ class ReplicationLinks:
 
     def _on_link_down(self, link: _Link) -> None:
         info = self._open.pop(link)
-        self.version = min((other.version for other in self._open), default=0)
         self._usable.pop(info.number, None)
         self._monitor.set_reason(info.close_reason or f"the link with {info.peer} has ended")
         self._on_down(info.number)
 
     # Diagnosing connection failures
+
+    def _report_outdated_peer(self) -> None:
+        self._monitor.set_reason(OUTDATED_PEER)
+        self._on_outdated_peer()
 
     async def _diagnose(self, url: str, error: Exception) -> None:
         """Find out why a connection attempt failed, and report it.
@@ -417,6 +419,12 @@ def _unmap_ipv4(host: str) -> str:
     return str(mapped or host)
 
 
+def indicates_outdated_peer(error: Exception) -> bool:
+    """Return whether a connection attempt has reached a node of release 0.4.0 or earlier."""
+    is_first_release = isinstance(error, connections.UpgradeError) and error.status == "400"
+    return is_first_release or isinstance(error, OutdatedPeerError)
+
+
 def describe_connection_error(e: Exception) -> str:
     """Describe a connection error, or return "" if only the peer knows the cause.
 
@@ -426,7 +434,7 @@ def describe_connection_error(e: Exception) -> str:
         case connections.UpgradeError(status="403"):
             return ""
         case connections.UpgradeError(status="400"):
-            return "it speaks the protocol of another release"
+            return f"it {_SPEAKS_FIRST_PROTOCOL}"
         case connections.UpgradeError():
             return f"no node of this store answers there (HTTP {e.status})"
         case connections.HandshakeError() if str(e) == SELF_CONNECTION:

@@ -20,7 +20,7 @@ from secure_store.storage.data_dir import is_copy
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.last_roles import LastRoles
-from secure_store.storage.response_cleanup import ResponseCleanup
+from secure_store.storage.legacy.response_cleanup import ResponseCleanup
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.system.files import write_durably

@@ -7,10 +7,8 @@ import hmac
 
 import pytest
 
-from secure_store.core.idempotency import GROUP_BYTES, ScopeHasher
-from secure_store.node.write_gate import WriteGate
+from secure_store.core.idempotency import GROUP_BYTES, ScopeHasher, ScopeHashes
 from secure_store.storage.backlog import MAX_DELAY_S
-from secure_store.transport import link
 from store_support.simulated_pair import SimulatedPair, simulated
 
 pytestmark = pytest.mark.sim
@@ -33,34 +31,24 @@ def test_hashes_are_stable_and_groups_share_a_prefix() -> None:
 @pytest.mark.parametrize("delay_s", [0, 2 * MAX_DELAY_S], ids=["in_memory", "in_table"])
 @pytest.mark.parametrize("is_grouped", [False, True])
 @simulated()
-async def test_retry_finds_response_under_other_hash(
+async def test_retry_finds_response_under_either_hash(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, is_grouped: bool, delay_s: float
 ) -> None:
     a, b = pair.nodes
-    monkeypatch.setattr(WriteGate, "may_group_responses", lambda _: is_grouped)
-    assert (await pair.set(a, "k", 1, RETRY)).status == 200
+    hash_scope = ScopeHasher.hash
+
+    def hash_without_group(hasher: ScopeHasher, principal_name: str, key: str) -> ScopeHashes:
+        plain = hash_scope(hasher, principal_name, key).plain
+        return ScopeHashes(plain, plain)
+
+    with monkeypatch.context() as patch:
+        if not is_grouped:  # Releases up to 0.5.0 have stored such responses.
+            patch.setattr(ScopeHasher, "hash", hash_without_group)
+        assert (await pair.set(a, "k", 1, RETRY)).status == 200
     await asyncio.sleep(delay_s)
-    monkeypatch.setattr(WriteGate, "may_group_responses", lambda _: not is_grouped)
     assert (await pair.set(a, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"
     assert (await pair.set(a, "k", 2, RETRY)).status == 422
     assert (await pair.promote(b)).status == 200
     await pair.until_ready()
     retry = await pair.set(b, "k", 1, RETRY)
     assert (retry.headers["Idempotent-Replay"], retry.headers["ETag"]) == ("true", '"1"')
-
-
-@simulated(is_started=False)
-async def test_replica_of_earlier_release_finds_response(
-    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    a, b = pair.nodes
-    monkeypatch.setattr(link, "SESSIONS_VERSION", link.STEP_DOWN_VERSION)
-    await pair.start()
-    assert (await pair.set(a, "k", 1, RETRY)).status == 200
-    assert (await pair.promote(b)).status == 200
-    await pair.until_ready()
-    hash_scope = ScopeHasher.hash
-    monkeypatch.setattr(  # The earlier release looks up only the plain hash.
-        ScopeHasher, "hash", lambda *arguments: hash_scope(*arguments)._replace(grouped=b"")
-    )
-    assert (await pair.set(b, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"

@@ -9,11 +9,11 @@ import pytest
 
 from secure_store import Conflict, Refused
 from secure_store.api import operations
-from secure_store.storage import response_cleanup, state_tables, view
+from secure_store.storage import state_tables, view
 from secure_store.storage.backlog import MAX_DELAY_S
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
-from secure_store.transport import link
+from secure_store.storage.legacy import response_cleanup
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 
@@ -72,7 +72,7 @@ async def test_late_duplicate_is_rejected_after_failover_and_restart(pair: Simul
     await pair.start()
     await check_duplicates()
 
-    # A primary that has restarted alone does not know its peer's version.
+    # The session also applies on a primary that has restarted alone.
     await pair.stop(pair.a)
     await pair.until_written(pair.b, "other", 1)
     await pair.stop(pair.b)
@@ -92,12 +92,12 @@ async def test_session_belongs_to_its_token(pair: SimulatedPair) -> None:
     assert (await pair.set(pair.a, "k", 1, numbered(1))).headers["ETag"] == '"2"'
 
 
-@simulated(is_started=False)
-async def test_sessions_wait_for_the_upgrade_of_the_replica(
+@simulated()
+async def test_numbered_retry_finds_response_outside_its_session(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link, "SESSIONS_VERSION", link.GROUPED_SCOPES_VERSION)
-    await pair.start()
+    """Releases up to 0.5.0 could store a numbered request's response like that of any other key."""
+    monkeypatch.setattr(operations, "parse_key", lambda _: None)
     for number in (1, 2):
         await pair.set(pair.a, "k", number, numbered(number))
     assert await cached_bodies(pair.a) == [CACHED_BODY] * 2

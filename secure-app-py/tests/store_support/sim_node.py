@@ -362,7 +362,7 @@ class SimNode:
         position: Position = self.disk.get("applied", EMPTY_LOG)
         rows: tuple[bytes, ...] = self.disk.get("tables", ())
         messages: list[Message] = [
-            SnapshotBegin(position, request.set_aside),
+            SnapshotBegin(position, request.set_aside, size_bytes=0),
             *(SnapshotRows(rows[i : i + 10]) for i in range(0, len(rows), 10)),
             SnapshotEnd(len(rows)),
         ]

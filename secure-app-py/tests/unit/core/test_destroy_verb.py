@@ -47,7 +47,7 @@ def test_denial_of_destroy_also_works_from_another_role(
     assert PolicySet(roles).allows(("a", "b"), "destroy", "app/db") is may_destroy
 
 
-def test_stored_policy_has_only_verbs_that_the_previous_release_can_decode() -> None:
+def test_destroy_is_stored_as_a_marker_rule() -> None:
     rules = (Rule("a", ("read", "destroy")), DELETE, Rule("b", ("destroy",), Effect.DENY))
     change = PutPolicy.from_rules("role", rules)
     assert not any("destroy" in rule.verbs for rule in change.stored_rules)

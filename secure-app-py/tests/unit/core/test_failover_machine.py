@@ -71,7 +71,7 @@ class Node:
 
     def connect_replica(self, name: str, last: Position) -> None:
         self.step(LinkUp(1, True, 0))
-        self.step(Received(1, Welcome(name, "c", 1, last, name), 0))
+        self.step(Received(1, Welcome(name, "c", 1, last, name, log_id=""), 0))
 
     def connect_primary(self, last: Position, now_ms: int) -> None:
         self.step(Received(now_ms, Hello("a", "c", 1, last, Mode.AVAILABLE, True, "a"), now_ms))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -287,23 +286,3 @@ def test_newest_precondition_counts_deleted_versions() -> None:
         with pytest.raises(OperationFailedError):
             store.write(SetOp("k", b"2", newest=wrong_version))
     assert store.write(SetOp("k", b"2", newest=1)).version == 2
-
-
-def test_previous_release_can_decode_settings() -> None:
-    """The previous release knows three fields of `MarkDeleted` and one of `KeyState`."""
-
-    class MarkDeleted(msgspec.Struct, array_like=True, tag="delete"):
-        key: str
-        version: int
-        deleted_ms: int
-
-    class State(msgspec.Struct, array_like=True):
-        versions: tuple[Version, ...]
-
-    change = (
-        InMemoryStore().write(SettingsOp("k", lambda _: KeySettings(notes={"a": "b"}))).changes[0]
-    )
-    decoded = msgspec.msgpack.decode(encode_changes((change,)), type=tuple[MarkDeleted])
-    assert decoded[0] == MarkDeleted("k", 0, 1000)
-    raw = msgspec.msgpack.encode(kv.apply(None, change))  # type: ignore[arg-type]  # a key change
-    assert msgspec.msgpack.decode(raw, type=State).versions[0].destroyed

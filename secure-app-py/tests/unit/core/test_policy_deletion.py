@@ -15,11 +15,3 @@ def test_stored_deletion_restores_the_base_rules() -> None:
     for change in decode_changes(FIXTURE.read_bytes()):
         change.apply_to(policies)
     assert (policies.roles, policies.stored) == (BUILT_IN_ROLES, {})
-
-
-def test_node_that_ignores_the_marker_applies_the_rules_of_the_primary() -> None:
-    policies = PolicySet()
-    for change in decode_changes(FIXTURE.read_bytes()):
-        policies.put(change.role, change.to_rules())
-    assert policies.allows(("user",), "read", "old/k")
-    assert not policies.allows(("user",), "write", "old/k")

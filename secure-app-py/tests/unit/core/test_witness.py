@@ -21,14 +21,16 @@ FIXTURE = Path(__file__).parents[2] / "fixtures" / "witness"
 def renew(
     state: WitnessState, now_ms: int, revision: int = 2, replica: str = "b", witness_id: str = "w"
 ) -> Outcome:
-    request = Renew(0, witness_id, "cluster", 1, "a", revision, replica)
+    request = Renew(0, witness_id, "cluster", 1, "a", revision, replica, decided_seq=0)
     return witness.respond(state, request, now_ms).outcome
 
 
 def claim(
     state: WitnessState, now_ms: int, node: str = "b", *, handed_over: bool = False
 ) -> Outcome:
-    request = Claim(0, "w", "cluster", 1, node, 2, is_primary=node == "a", handed_over=handed_over)
+    request = Claim(
+        0, "w", "cluster", 1, node, 2, is_primary=node == "a", handed_over=handed_over, last_seq=0
+    )
     return witness.respond(state, request, now_ms).outcome
 
 
@@ -69,7 +71,7 @@ def test_witness_with_new_id_elects_no_node() -> None:
 
 def test_witness_serves_only_one_cluster() -> None:
     state = witness.start(IN_STEP, 0)
-    verdict = witness.respond(state, Renew(0, "w", "other", 9, "x", 0, ""), 0)
+    verdict = witness.respond(state, Renew(0, "w", "other", 9, "x", 0, "", 0), 0)
     assert (verdict.outcome, state.record) == (Outcome.REJECTED, IN_STEP)
 
 
