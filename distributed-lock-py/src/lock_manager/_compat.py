@@ -15,7 +15,7 @@ MOVED_MODULES = {
     "api.reporting": ["node.reporting"],
     "api.status": ["node.status"],
     "api.timer_trace": ["node.timer_trace"],
-    "api.upgrade_gate": ["node.upgrade_gate"],
+    "api.upgrade_gate": [],  # Its only class was internal, and has no successor.
     "api.watches": ["node.watches"],
     "command": ["cli.main"],
 }

@@ -203,19 +203,15 @@ class _Server:
             is_early = lifecycle.state is State.BOOTSTRAPPING and loop.time() < bootstrap_s
             return gate.can_open(lifecycle) and not is_early
 
-        readiness_task = loop.create_task(directory.follow_earlier_releases(self._client_ssl))
-        try:
-            return await gate.wait_until_usable(
-                self._lifecycle,
-                directory.inspect,
-                inquiries,
-                stop_event=self._stop_event,
-                listen=lambda: self._clients.listen(self._http_socket, self._server_ssl),
-                survey_s=SURVEY_S,
-                is_usable=is_usable,
-            )
-        finally:
-            readiness_task.cancel()
+        return await gate.wait_until_usable(
+            self._lifecycle,
+            directory.inspect,
+            inquiries,
+            stop_event=self._stop_event,
+            listen=lambda: self._clients.listen(self._http_socket, self._server_ssl),
+            survey_s=SURVEY_S,
+            is_usable=is_usable,
+        )
 
     def _reject_clients(
         self, peer_routes: Sequence[Route] = (), error: Callable[[], ApiError] | None = None

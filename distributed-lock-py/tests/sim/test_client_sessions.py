@@ -12,7 +12,7 @@ import pytest
 from lock_manager.client import LockClient, LockHeld
 from lock_manager.client.cluster import Cluster
 from lock_manager.core.locks import dedup
-from lock_manager.node import early_snapshots, handshake
+from lock_manager.node import early_snapshots
 from lock_support.simulated_service import SimulatedService, simulate_service
 
 pytestmark = pytest.mark.sim
@@ -71,26 +71,6 @@ def test_late_duplicates_are_rejected_after_failover_and_restart(
 
     monkeypatch.setattr(Cluster, "post", record)
     simulate_service(tmp_path, Random(1), main, flags=("--snapshot_entries=5",))
-
-
-def test_sessions_wait_for_the_upgrade_of_all_members(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def main(service: SimulatedService) -> None:
-        async with LockClient(service.urls) as client:
-            await use_lock(client, "a")
-            assert (len(service.state.reply_cache), service.state.required_rules) == (2, 1)
-            monkeypatch.undo()
-            for machine in service.machines:
-                machine.kill()
-                machine.start()
-                await asyncio.sleep(2)
-            for _ in range(3):
-                await use_lock(client, "a")
-            assert len(service.state.reply_cache) == 3
-
-    monkeypatch.setattr(handshake, "RULES_VERSION", 3)
-    simulate_service(tmp_path, Random(1), main)
 
 
 def test_full_cache_lets_a_client_without_sessions_release(

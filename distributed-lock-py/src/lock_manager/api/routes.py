@@ -126,10 +126,7 @@ def routes(
             "running.",
             response_types=(ReleaseResult,),
             responses=_with_common_responses(
-                {
-                    409: "The client does not hold the lock, or not with this token. With "
-                    "`revoke`, also if some nodes run an earlier release."
-                }
+                {409: "The client does not hold the lock, or not with this token"}
             ),
         ),
         Route(
@@ -142,7 +139,7 @@ def routes(
             description="Ends the request's wait, or releases the locks that it was granted. A "
             "copy of the request that arrives within the next 10 minutes has no effect.",
             response_types=(WithdrawResult,),
-            responses=_with_common_responses({409: "Some nodes run an earlier release"}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "POST",
@@ -294,8 +291,8 @@ def routes(
             responses={
                 200: "This node is the leader of the remaining members",
                 400: "Invalid request",
-                409: "The cluster has a leader, one of the named nodes is reachable, the clock is "
-                "wrong, or a remaining node runs an earlier release",
+                409: "The cluster has a leader, one of the named nodes is reachable, or the clock "
+                "is wrong",
                 503: "This node was not elected. Try another remaining node.",
             },
         ),
@@ -310,9 +307,7 @@ def routes(
             description="Use this if the cluster has started from copies of its disks, or from "
             "empty disks without a backup. Current holders keep their locks and tokens.",
             body_example={},
-            responses=_with_common_responses(
-                {409: "The clock is wrong, or a node runs an earlier release"}
-            ),
+            responses=_with_common_responses({409: "The clock is wrong"}),
         ),
         Route(
             "GET",
@@ -338,7 +333,7 @@ def routes(
             body_example=_EMPTY_BACKUP,
             responses=_with_common_responses(
                 {
-                    409: "Locks are in use, the clock is wrong, or a node runs an earlier release",
+                    409: "Locks are in use, or the clock is wrong",
                     422: "The request ID was already used with a different backup",
                 }
             ),

@@ -18,10 +18,6 @@ and checks its open links once it is a voter.
 
 A node that has moved announces its new addresses in its handshake, and the leader records them in
 the configuration too.
-
-The handshake also names the newest rules version that the node's state machine supports. Once the
-cluster has used a command of that version, outdated nodes are rejected, because they cannot read
-the log.
 """
 
 from __future__ import annotations
@@ -30,7 +26,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from lock_manager.core.locks.commands import BASE_RULES_VERSION
+from lock_manager.core.locks.commands import RULES_VERSION
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
@@ -59,8 +55,9 @@ class Hello(msgspec.Struct, array_like=True, kw_only=True):
     # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
-    # Earlier releases neither send nor read the remaining fields.
-    rules: int = BASE_RULES_VERSION
+    # The newest rules version that the sender supports. A leader of release 0.5.0 uses a command
+    # only if all members have announced its version.
+    rules: int = RULES_VERSION
     # Whether the sender's log does not list its store as a voter.
     is_catching_up: bool = False
     # The sender's Raft address, for a node that is catching up and has no other address for it.
@@ -80,7 +77,6 @@ class PeerRegistry:
         bind: A callback that stores a binding durably, in order with Raft's writes.
 
     Attributes:
-        required_rules: The rules version that a peer must support to be accepted.
         fallback_addresses: The `fallback_raft_addr` of the peers that were accepted while this
             node was catching up, by position.
     """
@@ -97,8 +93,6 @@ class PeerRegistry:
         self._configuration = Configuration()
         # The latest handshake of each peer since its recorded address last changed.
         self._handshakes: dict[int, Hello] = {}
-        self._peer_rules: dict[int, int] = {}  # From each peer's latest handshake.
-        self.required_rules = BASE_RULES_VERSION
         self.fallback_addresses: dict[int, str] = {}
 
     @property
@@ -132,8 +126,6 @@ class PeerRegistry:
             previous_member = previous_configuration.get(position)
             if previous_member is None and position in self._bindings:
                 self._store_binding(PeerIdentity(position, "", ""))
-            if previous_member is None:
-                self._peer_rules.pop(position, None)
             if previous_member is None or _addresses(previous_member) != _addresses(member):
                 self._handshakes.pop(position, None)
 
@@ -149,7 +141,7 @@ class PeerRegistry:
                 f"the peer uses protocol version {hello.protocol}, but this node uses "
                 f"{PROTOCOL_VERSION}"
             )
-        if hello.rules < self.required_rules:
+        if hello.rules < RULES_VERSION:
             return (
                 f"node {hello.node_id!r} runs a release that cannot read this cluster's log: "
                 "upgrade the node"
@@ -184,7 +176,6 @@ class PeerRegistry:
             )
             return f"{describe_lost_disk(hello.node_id)}: {remedy}"
         self._handshakes[position] = hello
-        self._peer_rules[position] = hello.rules
         identity = PeerIdentity(position, hello.node_id, hello.store_id)
         if "" in (expected.node_id, expected.store_id):
             self._store_binding(identity)
@@ -235,20 +226,8 @@ class PeerRegistry:
                 "the same list, or start a node for an existing cluster with --join"
             )
         self._handshakes[hello.position] = hello
-        self._peer_rules[hello.position] = hello.rules
         self.fallback_addresses[hello.position] = hello.fallback_raft_addr
         return None
-
-    def peer_rules(self, assumed_rules: int) -> dict[int, int]:
-        """Return the newest rules version that each other member supports, by position.
-
-        A member that has not connected since this node started is taken to have `assumed_rules`.
-        """
-        return {
-            member.node_id: self._peer_rules.get(member.node_id, assumed_rules)
-            for member in self._configuration.members
-            if member.node_id != self._me.position
-        }
 
     def expected_identity(self, position: int) -> PeerIdentity | None:
         """Return the identity of the member at `position`, or `None` if there is no member.

@@ -18,13 +18,11 @@ from msgspec.structs import replace
 
 from lock_manager.api.backup import choose_token_floor
 from lock_manager.api.errors import NotLeaderError
-from lock_manager.core.locks.commands import COMMAND_RULES, RaiseTokens
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerState
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import leadership_lost_error
-from lock_manager.node.upgrade_gate import UpgradeGate
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
@@ -55,7 +53,6 @@ class AdminOperations:
         no_leader_reason: Returns why there is no leader, or an empty string if that is unknown.
         connected_peers: Returns the positions of the peers that are reachable.
         max_silence_ms: How long a peer may have been silent and still count as available.
-        upgrade_gate: Decides whether all members can apply the command that a recovery needs.
         last_token: Returns the last fencing token in the node's state.
         highest_known_token: Also considers the snapshot and the entries that are not applied yet.
 
@@ -74,7 +71,6 @@ class AdminOperations:
         connected_peers: Callable[[], frozenset[int]],
         *,
         max_silence_ms: int,
-        upgrade_gate: UpgradeGate,
         last_token: Callable[[], int],
         highest_known_token: Callable[[], Awaitable[int]],
     ) -> None:
@@ -85,7 +81,6 @@ class AdminOperations:
         self._no_leader_reason = no_leader_reason
         self._connected_peers = connected_peers
         self._max_silence_ms = max_silence_ms
-        self._upgrade_gate = upgrade_gate
         self._last_token = last_token
         self._highest_known_token = highest_known_token
         self.token_floor = 0
@@ -242,12 +237,10 @@ class AdminOperations:
             member.node_id for member in lost_members.values() if member is not None
         )
         token_floor = choose_token_floor(known_token, min_fencing_token)
-        self._upgrade_gate.check_survivors(COMMAND_RULES[RaiseTokens], positions)
         rejection = self._core.force_remove(positions, self._now_ms())
         self._wake()
         if rejection is not None:
             raise ApiError(409, "Not possible now", reason=rejection.reason.value)
-        self._upgrade_gate.exclude_peers_below(COMMAND_RULES[RaiseTokens])
         self.token_floor = token_floor
         log.warning("recovering without a majority: an operator declared %s lost", ", ".join(lost))
         if not await self._wait_until(lambda: self._core.role is Role.LEADER, RECOVER_TIMEOUT_S):

@@ -6,9 +6,7 @@ out to be outdated closes its store and returns to the gate.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import ssl
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -21,7 +19,6 @@ from lock_manager.storage.directory import SALVAGED_FILE, WAL_FILE, store_paths
 from lock_manager.storage.identity import SERVICE
 from lock_manager.storage.inspection import REMOVED, REMOVED_REMEDY
 from lock_manager.storage.loading import startup_errors
-from lock_manager.vendor.nodekit.client import admin_client
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
@@ -30,7 +27,6 @@ from lock_manager.vendor.nodekit.system.data_dir import locked
 
 log = logging.getLogger(__name__)
 
-READINESS_INTERVAL_S = 1.0
 NEEDS_MAJORITY = (
     "The node is waiting for the leader of an intact majority. Start the other nodes, or put this "
     "node's latest files back and restart it. If a majority has lost its data, run "
@@ -45,7 +41,8 @@ class NodeDirectory:
     Attributes:
         lifecycle: The state of the directory.
         log_report: Returns the facts about this node's log.
-        has_leader: Whether a leader exists that sends no reports, because it runs 0.4.0 or earlier.
+        has_leader: Whether the node follows a leader, whose report may not have arrived yet. It is
+            false at the gate, where only a report can justify setting the store aside.
     """
 
     def __init__(self, config: Config) -> None:
@@ -80,6 +77,7 @@ class NodeDirectory:
         result = startup.inspect_for(path, self._owner)
         inspection, _, term, self._configuration, self._has_stray_wal = result
         self.log_report = lambda: LogReport(term=term)
+        self.has_leader = False
         self.lifecycle.members = lambda: [member.name for member in self._configuration.members]
         self._remedy = NEEDS_MAJORITY
         if len(self._config.peers) == 1 and inspection.condition is not Condition.INTACT:
@@ -143,22 +141,6 @@ class NodeDirectory:
             for peer in self.lifecycle.running_peers()
             if not peer.is_foreign_to(self.lifecycle.record.cluster_id)
         }
-
-    async def follow_earlier_releases(self, tls: ssl.SSLContext | None) -> None:
-        """Set `has_leader` for a damaged node of a partly upgraded cluster, until canceled.
-
-        A node is ready only while it has a leader. That leader's majority cannot include this node,
-        which has no links.
-        """
-        config, lifecycle = self._config, self.lifecycle
-        addresses = enumerate(config.peer_http_addrs, 1)
-        urls = [f"{config.scheme}://{each}" for at, each in addresses if at != config.position]
-        self.has_leader = False
-        while True:
-            await asyncio.sleep(READINESS_INTERVAL_S)
-            if lifecycle.condition is Condition.DAMAGED and not lifecycle.record.cluster_id:
-                checks = (admin_client.not_ready_reason(url, tls) for url in urls)
-                self.has_leader = 2 * (await asyncio.gather(*checks)).count(None) > len(urls) + 1
 
     def _find_missing_proof(self, peers: Sequence[Report]) -> str | None:
         if (

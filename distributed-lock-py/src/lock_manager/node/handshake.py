@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from lock_manager.config import Config
-from lock_manager.core.locks.commands import RULES_VERSION
 from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello
 from lock_manager.core.raft import Member
 from lock_manager.storage import Store
@@ -27,7 +26,6 @@ def build_hello(config: Config, store: Store, *, may_bootstrap: bool) -> Hello:
         initial_size=len(config.peers) if may_bootstrap else 0,
         raft_addr=str(raft_addr or ""),
         http_addr=str(http_addr or ""),
-        rules=RULES_VERSION,
         fallback_raft_addr=(
             "" if config.public_raft_addr.is_wildcard else str(config.public_raft_addr)
         ),

@@ -29,7 +29,7 @@ from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.raft_view import RaftObserver
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import (
-    DATA_LOSS_COMMANDS,
+    RULES_VERSION,
     Batch,
     Command,
     LeaderStarted,
@@ -76,7 +76,6 @@ from lock_manager.node.reporting import Reporter
 from lock_manager.node.service import NodeService
 from lock_manager.node.status import NodeMonitor, explain_no_leader, no_leader_reason
 from lock_manager.node.timer_trace import TRACE_INTERVAL_S, TimerTrace
-from lock_manager.node.upgrade_gate import UpgradeGate
 from lock_manager.storage import Store, StoreFailedError
 from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -193,7 +192,6 @@ class LockNode:
             max_silence_ms=config.election_timeout_ms,
             on_unusable=partial(self.halt, code=None),
         )
-        self._upgrade_gate = UpgradeGate(self.registry, lambda: self._state.machine)
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.admin = AdminOperations(
             self._core,
@@ -203,7 +201,6 @@ class LockNode:
             lambda: explain_no_leader(self._core, self._directory, self.links, self._disk),
             lambda: self.links.connected if self.links is not None else frozenset(),
             max_silence_ms=config.election_timeout_ms,
-            upgrade_gate=self._upgrade_gate,
             last_token=lambda: self._state.machine.table.last_token,
             highest_known_token=self._highest_known_token,
         )
@@ -214,7 +211,6 @@ class LockNode:
             admin=self.admin,
             disk=self._disk,
             snapshots=self._snapshots,
-            upgrade_gate=self._upgrade_gate,
             await_restore=config.await_restore,
         )
         self._proposals = self.service.proposals
@@ -292,7 +288,7 @@ class LockNode:
         previous_addresses = self.registry.announced_addresses(hello.position)
         self._log_monitor.update(self._repair.describe())
         rejection = self._log_monitor.check_peer(hello.node_id)
-        rejection = rejection or self._upgrade_gate.validate(hello)
+        rejection = rejection or self.registry.validate(hello)
         if rejection is None and (
             self.registry.is_catching_up
             or self.registry.announced_addresses(hello.position) != previous_addresses
@@ -537,11 +533,7 @@ class LockNode:
     def _propose_batch(self, requests: list[PendingRequest], cluster_ms: int) -> bool:
         """Propose the requests as one log entry, and return whether the core accepted it."""
         commands = [request.command for request in requests]
-        batch = Batch(
-            cluster_ms, commands, self._config.lock_delay_ms, self._upgrade_gate.common_rules()
-        )
-        if any(type(command) in DATA_LOSS_COMMANDS for command in commands):
-            self._upgrade_gate.exclude_peers_below(batch.rules)  # Their effect depends on it.
+        batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES_VERSION)
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self._last_stamp_ms = cluster_ms

@@ -19,8 +19,8 @@ log = logging.getLogger(__name__)
 LOG_INTERVAL_S = 5.0
 HANDOVER_INTERVAL_S = 60.0  # The minimum time between two handovers for a rejecting member.
 _WAITING = (
-    "the leader has not added it again yet. If the node has a new address, or the leader runs "
-    "0.3.0 or earlier, remove the node and add it again"
+    "the leader has not added it again yet. If the node has a new address, remove the node and "
+    "add it again"
 )
 _NO_SPACE = (
     ". This node's disk is full. If the repair does not finish, move damaged-N/ to another disk or "

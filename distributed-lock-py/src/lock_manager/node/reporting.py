@@ -95,8 +95,7 @@ class Reporter:
             case PeerLostEntries(sender):
                 self._log_error(
                     f"{self._directory.name(sender) or f'peer {sender}'} lacks entries that it "
-                    "acknowledged, so it must copy the data from its peers. If it runs 0.4.0 or "
-                    "earlier, restart it with an empty data directory."
+                    "acknowledged, so it must copy the data from its peers."
                 )
             case _:
                 pass

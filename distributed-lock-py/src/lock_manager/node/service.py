@@ -9,12 +9,8 @@ from lock_manager.api.responses import awaiting_restore_error, restore_in_progre
 from lock_manager.api.service import Listener
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
-    COMMAND_RULES,
     DATA_LOSS_COMMANDS,
-    RULES_VERSION,
-    SESSION_RULES,
     Acquire,
-    CallerAcquire,
     Command,
     EnableSessions,
     ForceRelease,
@@ -28,7 +24,6 @@ from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.flush_scheduler import FlushScheduler
 from lock_manager.node.pending import PendingRequest, Proposals
 from lock_manager.node.reads import PendingReads
-from lock_manager.node.upgrade_gate import UpgradeGate
 from lock_manager.node.watches import Watches
 from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -61,7 +56,6 @@ class NodeService:
         admin: AdminOperations,
         disk: DiskMonitor,
         snapshots: SnapshotManager,
-        upgrade_gate: UpgradeGate,
         await_restore: bool,
     ) -> None:
         self._core = core
@@ -70,7 +64,6 @@ class NodeService:
         self.admin = admin
         self._disk = disk
         self._snapshots = snapshots
-        self._upgrade_gate = upgrade_gate
         self._await_restore = await_restore
         self._loop = asyncio.get_running_loop()
         self.proposals = Proposals()
@@ -91,8 +84,8 @@ class NodeService:
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if self.awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
             raise awaiting_restore_error()
-        if self._state.machine.required_rules < RULES_VERSION:
-            command = self._pass_upgrade_gate(command)
+        if self._state.machine.needs_sessions_enabled(command):
+            self.proposals.submit(EnableSessions(), None)  # Repeating it has no effect.
         if isinstance(command, ForceRelease):
             log.warning(
                 "an operator is force-releasing lock %r (client %r): %s",
@@ -107,22 +100,6 @@ class NodeService:
         else:
             self._flushes.wake_later()
         return request
-
-    def _pass_upgrade_gate(self, command: Command) -> Command:
-        """Return the command in a form that all members support, or raise `ApiError` (409)."""
-        if type(command) is CallerAcquire and not self._upgrade_gate.allows(
-            COMMAND_RULES[CallerAcquire]
-        ):
-            command = command.without_holding()
-        if (rules := COMMAND_RULES.get(type(command))) is not None:
-            self._upgrade_gate.check_members(rules)
-            self._upgrade_gate.exclude_peers_below(rules)
-        if self._state.machine.needs_sessions_enabled(command) and self._upgrade_gate.allows(
-            SESSION_RULES
-        ):
-            self._upgrade_gate.exclude_peers_below(SESSION_RULES)
-            self.proposals.submit(EnableSessions(), None)  # Repeating it has no effect.
-        return command
 
     def abandon(self, request: PendingRequest) -> None:
         """Cancel a request whose client has disconnected."""

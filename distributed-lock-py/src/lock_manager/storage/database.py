@@ -12,7 +12,7 @@ import msgspec
 
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState, Snapshot
-from lock_manager.storage import directory, tables
+from lock_manager.storage import directory, legacy, tables
 from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve
@@ -280,10 +280,8 @@ class Database:
                     self.checkpoint()
                     self.connection.executescript(f"PRAGMA incremental_vacuum({VACUUM_STEP_PAGES})")
             elif self.reserve.data_bytes < free_bytes:
-                # An earlier release created the file. Only a copy through the WAL can shrink it.
                 self.checkpoint()
-                self.connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-                self.connection.execute("VACUUM")
+                legacy.enable_incremental_vacuum(self.connection)
             self.checkpoint(truncates_wal=True)
 
     # Damage

@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from lock_manager.config import parse
+from lock_manager.core.locks.commands import RULES_VERSION
 from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerIdentity, PeerRegistry
 from lock_manager.core.raft import Configuration, Member
 from lock_manager.node.member_addresses import MemberDirectory
@@ -55,6 +56,13 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
     )
     assert fresh_registry.validate(wiped) is None
     assert "its disk was lost" in (fresh_registry.validate(hello(2)) or "")
+
+
+def test_peer_that_cannot_read_the_log_is_rejected() -> None:
+    registry = PeerRegistry(hello(1), {}, lambda _: None)
+    registry.update_configuration(MEMBERS)
+    assert "upgrade the node" in (registry.validate(hello(2, rules=RULES_VERSION - 1)) or "")
+    assert registry.validate(hello(2, rules=RULES_VERSION + 1)) is None
 
 
 def test_no_peer_is_bound_before_bootstrap() -> None:

@@ -74,8 +74,8 @@ NO_OPTIONS = HoldOptions()
 class AcquireWithOptions(Acquire, frozen=True, tag=9):
     """An `Acquire` with a value or a minimum hold time.
 
-    This is a separate command for two reasons. An earlier release would silently ignore a new field
-    of `Acquire` and diverge. A new field would also change the fingerprints of existing requests.
+    This is a separate command, because another field in `Acquire` would change the fingerprints of
+    stored requests.
     """
 
     options: HoldOptions = NO_OPTIONS
@@ -92,11 +92,6 @@ class CallerAcquire(Acquire, frozen=True, tag=13):
 
     options: HoldOptions | None = None
     holding: dict[str, int] = {}
-
-    def without_holding(self) -> Acquire:
-        """Return the same request as a command that earlier releases support."""
-        fields = msgspec.structs.astuple(self)
-        return Acquire(*fields[:-2]) if self.options is None else AcquireWithOptions(*fields[:-1])
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True, tag=14):
@@ -245,14 +240,14 @@ Command = (
 RULES_VERSION = 5
 """The newest version of the state machine's behavior.
 
-The leader records in each batch the newest version that all members support. Any change in the
-behavior of an existing command must be conditional on that number, so that replaying an old log
-still produces the same state.
+The leader records this version in each batch, and rejects peers that do not support it. Any change
+in the behavior of an existing command must be conditional on the batch's version, so that replaying
+an old log still produces the same state.
 
 `COMMAND_RULES` lists the commands that each version added. Since version 3, the
 `DATA_LOSS_COMMANDS` also make the keepalives of unknown clients fail.
 """
-BASE_RULES_VERSION = 1  # The version that every node supports.
+BASE_RULES_VERSION = 1  # The version of a new state machine, and the first snapshot format.
 SESSION_RULES = 5
 COMMAND_RULES: dict[type[Command], int] = {
     AcquireWithOptions: 2,

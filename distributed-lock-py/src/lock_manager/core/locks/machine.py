@@ -112,7 +112,8 @@ class LockMachine:
         self.lost_holds: deque[tuple[int, str, str]] = deque()
         self.data_loss: DataLoss | None = None  # Set for a while after a restore or a recovery.
         self.partial_backup_id = ""  # The backup that is partly loaded, if any.
-        # The newest rules version that all members have supported at some time.
+        # The highest rules version of any batch. A leader of release 0.5.0 reads it from snapshots,
+        # and assumes that the members that are down support it.
         self.supported_rules = BASE_RULES_VERSION
         # The rules version that a node needs to read the log and the snapshots.
         self.required_rules = BASE_RULES_VERSION

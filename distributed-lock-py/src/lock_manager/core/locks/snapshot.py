@@ -12,8 +12,8 @@ timers, is not stored. The order of rows is significant: holders are in grant or
 queue order and tickets in epoch order.
 
 A snapshot's format number is the rules version that is needed to read it. Later formats use
-optional fields at the end of some rows, which an earlier release would ignore. A cluster keeps
-writing a format until it uses a later version, so nodes of an earlier release can receive it.
+optional fields at the end of some rows. A cluster keeps writing a format until it uses a command of
+a later version.
 """
 
 from __future__ import annotations

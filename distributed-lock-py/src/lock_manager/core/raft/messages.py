@@ -170,8 +170,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     hint_index: Count = 0
     hint_term: Count = 0
     read_round: Count = 0
-    # On success, the recent latency of the follower's disk and whether the disk is full. Earlier
-    # releases neither send nor read these fields.
+    # On success, the recent latency of the follower's disk and whether the disk is full.
     disk_ms: Count = 0
     is_disk_full: bool = False
 
