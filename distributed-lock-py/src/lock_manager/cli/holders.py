@@ -142,13 +142,14 @@ def _revoke(connection: Connection, body: Mapping[str, object]) -> None:
     """Release another client's hold, so that its keepalives report the loss if possible."""
 
     def is_unsupported(error: admin_client.RejectedError) -> bool:
-        return error.body.get("status") == "upgrade" or error.body.get("field") == "revoke"
+        # A leader of release 0.5.0 responds so if it does not know the release of some member.
+        return error.body.get("status") == "upgrade"
 
     send = partial(connection.request, "POST", "/release", idempotent=True)
     if send(body={**body, "revoke": True}, tolerate=is_unsupported) is None:
         send(body=body)
         terminal.echo(
-            "warning: some nodes run an earlier release, so the holder detects the loss only if "
+            "warning: the cluster's upgrade is incomplete, so the holder detects the loss only if "
             "its keepalives list fencing_tokens",
             error=True,
         )

@@ -118,7 +118,7 @@ class HeldLock:
         while not self.revoked.is_set():
             try:
                 await client._wait_until_released(self._options.name, self.handle.fencing_token)
-            except LockError:  # For example, an earlier release has no `/watch`.
+            except LockError:  # For example, the cluster has no leader.
                 await asyncio.sleep(WATCH_RETRY_S)  # The lease protects the job in the meantime.
             else:
                 self.revoked.set()

@@ -16,7 +16,6 @@ from lock_manager.vendor.nodekit.cli.members.adapter import (
     MemberState,
     NotMemberError,
 )
-from lock_manager.vendor.nodekit.cli.members.changes import ChangeError
 from lock_manager.vendor.nodekit.client.admin_client import RejectedError
 
 _UNAVAILABLE_ROLES = ("unreachable", "rejected", "disconnected")
@@ -95,29 +94,10 @@ class LockMembers(Adapter):
 
     async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
         """Remove one member. A disconnected one goes first, which preserves the majority."""
-        member, force = min(members, key=lambda each: each.connected), self.options["force"]
-        if not force:
-            self._require_majority_without(member)
-        body = {"action": "remove", "id": member.id}
-        try:
-            await self.request("POST", "/admin/members", body=body)
-        except RejectedError as error:
-            # An earlier release rejects the field `force`, so send it only if it is required.
-            if not (force and error.body.get("status") == "majority"):
-                raise
-            await self.request("POST", "/admin/members", body={**body, "force": True})
+        member = min(members, key=lambda each: each.connected)
+        body = {"action": "remove", "id": member.id, "force": self.options["force"]}
+        await self.request("POST", "/admin/members", body=body)
         return (member,)
-
-    def _require_majority_without(self, member: Member) -> None:
-        """Repeat the leader's check, which a leader of an earlier release lacks."""
-        remaining = [each for each in self._members if each.details["voter"] and each != member]
-        unavailable = [each.name for each in remaining if not each.connected]
-        if member.details["voter"] and 2 * len(unavailable) >= len(remaining) > 0:
-            raise ChangeError(
-                f"removing {member.name} would leave the cluster without a majority, because of "
-                f"these unavailable nodes: {', '.join(unavailable)}. Start or remove them first, "
-                "or pass --force."
-            )
 
     def is_transient(self, error: RejectedError) -> bool:
         """Return whether another change is in progress, or has removed the member already."""
@@ -137,7 +117,7 @@ def _describe(peer: dict[str, Any], status: dict[str, Any] | None) -> Member:
         "position": peer["position"],
         "role": role,
         "voter": peer["voter"],
-        "raft_addr": peer.get("raft_addr"),
+        "raft_addr": peer["raft_addr"],
         "http_addr": peer["http_addr"],
         "applied_index": status and status["applied_index"],
     }

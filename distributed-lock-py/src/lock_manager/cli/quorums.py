@@ -34,4 +34,4 @@ def find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
 
 
 def _is_slow(status: Mapping[str, Any]) -> bool:
-    return any("hung or slow" in warning for warning in status.get("disk_warnings", ()))
+    return any("hung or slow" in warning for warning in status["disk_warnings"])

@@ -132,7 +132,7 @@ class BlockingSession:
         """Acquire the locks of a claim. If this fails in any way, the caller must `abandon` it."""
         self.claims[claim] = None
         if outer is not None:
-            # Use the outermost claim's ID, by which nodes of release 0.4.0 detect deadlocks.
+            # Use the outermost claim's ID, by which the cluster finds deadlocks without `holding`.
             claim.client_id, claim.holds_other_locks = outer.client_id, True
         while not self._reserve(claim):
             claim.compete_as(derive_client_id(self.client_id))

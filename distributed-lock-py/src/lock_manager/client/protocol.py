@@ -11,7 +11,6 @@ import math
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -19,7 +18,6 @@ from lock_manager.client.cluster import Cluster, Reply
 from lock_manager.client.errors import (
     LockError,
     LockTimeout,
-    Misconfigured,
     Unavailable,
     lease_lost,
     raise_for_response,
@@ -40,7 +38,6 @@ MIN_ABORT_TIMEOUT_S = 0.02
 MAX_ABORT_TIMEOUT_S = 2.0
 RETRY_PAUSE_S = 0.5  # The pause after an error that a retry is unlikely to fix.
 MAX_LISTED_LOCKS = 500  # This keeps an acquire below 1 MiB, even with the longest names.
-UPGRADE_CHECK_INTERVAL_S = 60.0  # How long to omit a field that a node has rejected as unknown.
 REPLY_RETENTION_S = 300.0  # Half the time for which the cluster remembers a request ID.
 
 log = logging.getLogger(__name__)
@@ -139,7 +136,6 @@ class LockProtocol:
         self._now = cluster.transport.now
         self._numbering = RequestNumbering()
         self._close_count = 0  # How often `end_observers` was called.
-        self._omit_holding_until_s = -math.inf
 
     # Acquiring
 
@@ -170,8 +166,9 @@ class LockProtocol:
             acquisition.close_request(reply.status)
             status = reply.body.get("status")
             if status == "deadlock" and not acquisition.holds_other_locks:
-                # Release 0.4.0 treats all callers that share a client ID as one. This caller holds
-                # no locks, so the cycle is not a real deadlock. Retry once under a separate ID.
+                # A leader of release 0.5.0 ignores `holding` if it does not know the release of
+                # some member, and then treats all callers with one client ID as one. This caller
+                # holds no locks, so the cycle is not a deadlock. Retry once under a separate ID.
                 acquisition.client_id = derive_client_id(acquisition.client_id)
                 acquisition.holds_other_locks = True
             elif status != "timeout" or remaining_ms <= MAX_WAIT_MS:
@@ -188,33 +185,26 @@ class LockProtocol:
             "request_id": acquisition.request.key,
             "wait_ms": wait_ms,
         }
+        if wait_ms and (holding := acquisition.holding) is not None:
+            body["holding"] = holding.inherited | holding.own
 
         def on_send() -> None:
             acquisition.request_body = body  # Until now, there was nothing to clean up.
 
-        post = partial(
-            self.cluster.post,
-            "/acquire",
-            wait_s=wait_ms / 1000,
-            timeout_s=self._timeout_s,
-            check_canceled=acquisition.cancel_check,
-            on_send=on_send,
-        )
-        holding, acquisition.sent_s = acquisition.holding, self._now()
+        acquisition.sent_s = self._now()
         try:
-            if not wait_ms or holding is None or acquisition.sent_s < self._omit_holding_until_s:
-                return await post(body)
-            reply = await post({**body, "holding": holding.inherited | holding.own})
+            return await self.cluster.post(
+                "/acquire",
+                body,
+                wait_s=wait_ms / 1000,
+                timeout_s=self._timeout_s,
+                check_canceled=acquisition.cancel_check,
+                on_send=on_send,
+            )
         except Unavailable as error:
             if error.definite:
                 acquisition.request_body = None
             raise
-        if reply.status == 400 and reply.body.get("field") == "holding":
-            # Nodes of release 0.4.0 reject the field. A newer node may have received a copy before,
-            # so the request keeps its ID, and needs a cleanup however the next attempt fails.
-            self._omit_holding_until_s = self._now() + UPGRADE_CHECK_INTERVAL_S
-            return await post(body)
-        return reply
 
     async def _begin_lease(self, acquisition: Acquisition, reply: Reply) -> Lease:
         """Create the lease for a grant.
@@ -250,12 +240,8 @@ class LockProtocol:
         regardless of what else the client acquired or lost, or how long it was suspended.
         """
         tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
-        body = {"client_id": leases[0].owner}
-        reply = await self.cluster.post(
-            "/keepalive", {**body, "fencing_tokens": tokens}, timeout_s=timeout_s
-        )
-        if reply.status == 400:  # Nodes of the first release reject fencing_tokens, so omit it.
-            reply = await self.cluster.post("/keepalive", body, timeout_s=timeout_s)
+        body = {"client_id": leases[0].owner, "fencing_tokens": tokens}
+        reply = await self.cluster.post("/keepalive", body, timeout_s=timeout_s)
         if reply.status not in (200, 409):
             raise_for_response(reply.status, reply.body)
         lost_names = set(reply.body.get("lost", ()))
@@ -321,10 +307,7 @@ class LockProtocol:
         """Undo an acquire whose outcome is unknown. Return false if the cluster cannot do that."""
         names, owner = acquisition.spec.names, acquire_body["client_id"]
         body = {"client_id": owner, "request_id": acquire_body["request_id"]}
-        try:
-            reply = await self._post_until_decided("/withdraw", body, names[0], (Misconfigured,))
-        except Misconfigured:  # The 404 of an early release looks like that of another service.
-            return False
+        reply = await self._post_until_decided("/withdraw", body, names[0])
         if reply.status != 200:
             return False
         if not reply.body["found"] and self._now() - acquisition.sent_s > REPLY_RETENTION_S:
@@ -333,7 +316,10 @@ class LockProtocol:
         return True
 
     async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
-        """Abort an acquire on a cluster with nodes of release 0.4.0, which lack `/withdraw`.
+        """Abort an acquire after the leader has rejected `/withdraw`.
+
+        A leader of release 0.5.0 does that if it does not know the release of some member, for
+        example because that member has been down since the upgrade to 0.5.0.
 
         First send a release with the acquire's own request ID. This consumes the ID, so any copy of
         the acquire that arrives later has no effect.
@@ -368,8 +354,7 @@ class LockProtocol:
         """Release a lock. With `keep_trying`, retry for as long as the outcome is unknown."""
         request = self._numbering.open()
         body = {"lock_name": name, "client_id": owner, "request_id": request.key, **fields}
-        final_errors = () if keep_trying else (Unavailable,)
-        reply = await self._post_until_decided("/release", body, name, final_errors)
+        reply = await self._post_until_decided("/release", body, name, keep_trying=keep_trying)
         request.close(reply.status)
         # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
         if reply.status not in (200, 409, 422):
@@ -377,20 +362,16 @@ class LockProtocol:
         return reply
 
     async def _post_until_decided(
-        self,
-        path: str,
-        body: Mapping[str, Any],
-        name: str,
-        final_errors: tuple[type[Unavailable], ...],
+        self, path: str, body: Mapping[str, Any], name: str, *, keep_trying: bool = True
     ) -> Reply:
-        """Send a request that frees the lock `name`, and retry after all but `final_errors`."""
+        """Send a request that frees the lock `name`. See `_release` for `keep_trying`."""
         while True:
             next_attempt_s = self._now() + RETRY_PAUSE_S
             try:
                 return await self.cluster.post(path, body, timeout_s=RELEASE_TIMEOUT_S)
-            except final_errors:
-                raise
             except Unavailable as error:
+                if not keep_trying:
+                    raise
                 log.warning("could not release %s, retrying: %s", name, error)
                 # Some failures are immediate, such as a wrong CA or a long `Retry-After`.
                 if (pause_s := next_attempt_s - self._now()) > 0:

@@ -66,8 +66,8 @@ class Claim(CallerClaim):
         *,
         is_block: bool,
     ) -> None:
-        # A nested claim uses the client ID of the outermost one, by which nodes of release 0.4.0
-        # detect deadlocks.
+        # A nested claim uses the client ID of the outermost one, by which the cluster detects
+        # deadlocks if it does not receive `holding`.
         super().__init__(spec, (outer or session).client_id, is_block=is_block)
         self.holds_other_locks = outer is not None
         # The mutexes serialize the claims under `client_id`.
