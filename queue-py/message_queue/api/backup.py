@@ -111,10 +111,7 @@ class _Cursor(Struct, array_like=True):
     positions: Annotated[list[WireLsn], Meta(min_length=PARTITIONS, max_length=PARTITIONS)]
     after_queue: str = ""
     only_dead_letters: bool = False
-    """Whether this is the extra pass.
-
-    It repeats the steps of the last pass, because earlier releases reject a higher `step`.
-    """
+    """Whether this is the extra pass, which repeats the steps of the last pass."""
 
     def advance(self, page: ExportPage) -> None:
         """Move past a page of the current partition."""

@@ -66,14 +66,6 @@ def definite_failure(error: str, detail: str = "") -> Response:
     return error_response(503, error, 1, definite=True, **({"detail": detail} if detail else {}))
 
 
-NOT_UPGRADED: Final = definite_failure(
-    "A node may run an earlier release",
-    "Body filters, cidr, wildcard and FifoThroughputScope=MessageGroup need all nodes to be "
-    "upgraded and running",
-)
-"""The response to an operation that must wait for an upgrade (see `core/topic_versions.py`)."""
-
-
 # Results
 
 

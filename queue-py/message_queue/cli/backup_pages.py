@@ -15,7 +15,7 @@ import msgspec
 from message_queue.core.backup_records import BackupPage, BackupRecord, MessageRecord
 from message_queue.core.operations import TopicPosition
 
-_held_decoder = msgspec.json.Decoder(tuple[MessageRecord, TopicPosition | None])
+_held_decoder = msgspec.json.Decoder(tuple[MessageRecord, TopicPosition])
 
 
 class PageMerger:
@@ -31,7 +31,7 @@ class PageMerger:
         self._received.update({(item.queue, item.log): item.position for item in page.received})
         for index, record in enumerate(page.records):
             if isinstance(record, MessageRecord) and record.pending:
-                self._spool.write(msgspec.json.encode((record, page.copies.get(index))) + b"\n")
+                self._spool.write(msgspec.json.encode((record, page.copies[index])) + b"\n")
             else:
                 yield record
 
@@ -39,6 +39,5 @@ class PageMerger:
         """Yield the copies that had not reached their queues, in their original order."""
         self._spool.seek(0)
         for record, source in map(_held_decoder.decode, self._spool):
-            # Nodes of earlier releases report no positions, so their copies are all kept.
-            if not source or source.position > self._received.get((source.queue, source.log), ""):
+            if source.position > self._received.get((source.queue, source.log), ""):
                 yield record

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import click
 
-from message_queue.cli.quorums import fetch_nodes, find_quorums
+from message_queue.cli.quorums import find_quorums
 from message_queue.client import (
     OutcomeUnknown,
     QueueError,
@@ -44,7 +44,6 @@ main = commands.create_program(
     ),
     "A replicated, durable message queue.",
     _find_quorums,
-    fetch_nodes,
 )
 init_command.add_to(main)
 token_commands.add_to(main, supports_names=True, sqs=True, rights=get_args(Right))

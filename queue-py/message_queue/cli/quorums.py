@@ -2,32 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from message_queue.vendor.nodekit.client import admin_client
-from message_queue.vendor.nodekit.client.arguments import Tls
-from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
-
-
-async def fetch_nodes(urls: Sequence[str], token: Token | None, tls: Tls | None) -> Any:
-    """Return the rows of `GET /nodes`, with the field `lagging` in every status.
-
-    A node of release 0.4.0 lacks that field and is ready during a repair, so its metrics are read.
-    """
-    rows = (await admin_client.request(urls, "GET", "/nodes", token=token, tls=tls))["nodes"]
-    for row in rows:
-        if (status := row.get("status")) and "lagging" not in status:
-            metrics = await admin_client.request(
-                [row["url"]], "GET", "/metrics", token=token, tls=tls
-            )
-            status["lagging"] = [status["position"]] if metrics.get("partitions_repairing") else []
-    return rows
 
 
 def find_quorums(ring: Mapping[str, Any], statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
     """Yield one quorum for each set of replicas, given `/ring` and each node's `/status`."""
+    if outdated := sorted(name for name, status in statuses.items() if "lagging" not in status):
+        yield f"release 0.4.0 or earlier runs on {', '.join(outdated)}: use the command of 0.5.0"
+        return
     if ring["change"] is not None:
         yield f"a {ring['change']['kind']} of {ring['change']['addr']} is in progress"
     lagging = {position for status in statuses.values() for position in status["lagging"]}

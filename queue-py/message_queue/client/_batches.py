@@ -71,27 +71,16 @@ def split_reply(reply: Reply, batch: Sequence[Call]) -> Iterator[Reply]:
     """Yield the response that each call of an accepted batch would have received alone."""
     body, end = reply.body, 0
     duplicates, ids = set(body.get("duplicates", ())), body.get("ids")
-    copies = _copies_per_message(body) if "copies" in body else None
+    copies = body.get("copies_per_message")
     for call in batch:
         start, end = end, end + call.message_count
         result: dict[str, Any]
         is_duplicate = bool(duplicates) and not duplicates.isdisjoint(range(start, end))
         if ids is None and copies is not None:
             total = sum(copies[start:end])
-            is_duplicate = is_duplicate or (body.get("duplicate", False) and not duplicates)
             result = {"copies": total, "duplicate": is_duplicate and not total}
         elif "messages" in call.item:
             result = {"ids": body["ids"][start:end]}
         else:
             result = {"id": body["ids"][start], "duplicate": is_duplicate}
         yield Reply(reply.status, result, reply.again)
-
-
-def _copies_per_message(body: dict[str, Any]) -> list[int]:
-    """Return the copies of each message in a published batch.
-
-    During an upgrade, a current node can forward a batch to an owner of 0.4.0. That owner reports
-    only the total, which is then divided evenly.
-    """
-    total, count = body["copies"], body["messages"]
-    return body.get("copies_per_message") or [(total + index) // count for index in range(count)]

@@ -112,9 +112,7 @@ class Producer:
 
     def _next_batch(self, line: _Line) -> tuple[list[Call], dict[str, Any]]:
         """Return the calls for the next item, and that item. The first call must be unfinished."""
-        # Only a current node reports the copies of each message in a batch.
-        can_combine = line.key[0] == "produce" or self._connection.has_only_current_nodes
-        if len(line.calls) == 1 or not can_combine:
+        if len(line.calls) == 1:
             return [line.calls[0]], line.calls[0].item.copy()
         calls = islice((call for call in line.calls if not call.future.done()), line.max_calls)
         batch, item = combine(calls, self._connection.max_item_bytes)

@@ -103,7 +103,6 @@ class StreamConnection:
         group: The client for HTTP requests, which shares the health of the nodes with the links.
         has_connected: Whether any link has ever opened.
         failovers: The number of late or lost links that a route has left.
-        assumed_frame_bytes: The size of frames for nodes that report no limit.
         closing: Set by `close`.
     """
 
@@ -114,7 +113,6 @@ class StreamConnection:
         self.closed = False
         self.has_connected = False
         self.failovers = 0
-        self.assumed_frame_bytes = MAX_FRAME_BYTES
         self.closing = asyncio.Event()
         self.flush_scheduler = FlushScheduler()
         self._on_stray_delivery = on_stray_delivery
@@ -146,15 +144,10 @@ class StreamConnection:
         return self._closed_link_frames + sum(link.frames for link in self._links)
 
     @property
-    def has_only_current_nodes(self) -> bool:
-        """Whether all links lead to nodes of 0.5.0 or later."""
-        return bool(self._links) and all(link.max_frame_bytes for link in self._links)
-
-    @property
     def max_item_bytes(self) -> int:
         """The size of an item that fits on every link."""
-        limits = (link.max_frame_bytes or self.assumed_frame_bytes for link in self._links)
-        return min(MAX_BATCH_BYTES, min(limits, default=self.assumed_frame_bytes))
+        limits = (link.max_frame_bytes for link in self._links)
+        return min(MAX_BATCH_BYTES, min(limits, default=MAX_FRAME_BYTES))
 
     def start(self) -> None:
         """Start connecting in the background, ahead of the first request."""
@@ -410,7 +403,7 @@ class StreamConnection:
         if best is None or rank(best)[0] < 0 or _ability(best, route.partition) == _NO_OWNER:
             self._dialer.dial_any()
             return best, False
-        owner = best.owners[route.partition] if best.owners is not None else None
+        owner = best.owners[route.partition]
         if owner is None or owner == best.address:
             return best, False
         is_owner_link_imminent = self._dialer.dial(owner)
@@ -477,18 +470,13 @@ class StreamConnection:
     def _remove_link(self, link: Link) -> None:
         """Forget a closed link, and resend or fail its requests.
 
-        If the node closed the link because a frame was too large, later frames for nodes that
-        report no limit are smaller. A request that filled that frame alone fails with 413.
+        If the link was closed because a frame was too large, the largest request fails with 413.
         """
         self._links.remove(link)
         self._closed_link_frames += link.frames
         for route in self._routes.values():
             route.avoided.pop(link, None)
-        frame_bytes, item_count = link.largest_frame
-        is_too_large = link.close_code == CloseCode.MESSAGE_TOO_BIG
-        if is_too_large:
-            self.assumed_frame_bytes = min(self.assumed_frame_bytes, frame_bytes // 2)
-        if is_too_large and link.pending and (item_count == 1 or link.max_frame_bytes):
+        if link.close_code == CloseCode.MESSAGE_TOO_BIG and link.pending:
             largest = max(link.pending.values(), key=lambda request: len(request.item))
             del link.pending[largest.cid]
             if not largest.future.done():
@@ -559,7 +547,5 @@ class StreamConnection:
 
 def _ability(link: Link, partition: int) -> int:
     """Return what a link's node can do for a partition, according to the node itself."""
-    if link.owners is None:  # A node of an earlier release.
-        return _FORWARDS
     owner = link.owners[partition]
     return _NO_OWNER if owner is None else _OWNS if owner == link.address else _FORWARDS

@@ -127,7 +127,7 @@ class Dialer:
     def learn_addresses(self, link: Link) -> None:
         """Add the owners that a node has reported to the client's list of nodes."""
         node, nodes = link.node, self._group.nodes
-        if link.owners is None or link.address is None or link.is_lost:
+        if link.is_lost:
             return
         if _is_direct(link):
             nodes.is_direct = True
@@ -308,7 +308,7 @@ def _rank(endpoint: _Endpoint) -> tuple[bool, bool, float]:
 def _is_direct(link: Link) -> bool:
     """Return whether a link's URL is the address by which the cluster knows its node."""
     node = link.node
-    return _normalize(link.address or "") == _normalize(node.address) and not node.is_proxy
+    return _normalize(link.address) == _normalize(node.address) and not node.is_proxy
 
 
 def _normalize(address: str) -> str:

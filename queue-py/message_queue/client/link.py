@@ -41,7 +41,7 @@ from message_queue.vendor.nodekit.client.nodes import Node
 log = logging.getLogger(__name__)
 
 SUBPROTOCOL = Subprotocol("message-queue.2")
-"""Nodes that accept this subprotocol report the partitions' owners and support `revoke`."""
+"""With this subprotocol, the node reports the partitions' owners and its limit on a frame."""
 BUSY_PING_S = 0.25
 """How long a node may be quiet before it is pinged, while a request waits for its response."""
 IDLE_PING_S = 0.75
@@ -55,6 +55,8 @@ READ_BUFFER_BYTES = 128 * 1024
 DISCONNECT_TIMEOUT_S = 1.0
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _GREETING_BYTES = len(b"HTTP/1.1 101")
+_OUTDATED_NODE = "the node runs release 0.4.0 or earlier: upgrade it, or use its release's client"
+_NO_SUBPROTOCOL = f"a proxy has removed the Sec-WebSocket-Protocol header, or {_OUTDATED_NODE}"
 
 # At the debug level, `websockets` would log the Authorization header and the message bodies.
 _protocol_log = logging.Logger(__name__, logging.CRITICAL)
@@ -87,7 +89,6 @@ class LinkListener(Protocol):
     """The receiver of a link's events."""
 
     flush_scheduler: FlushScheduler
-    assumed_frame_bytes: int
 
     def on_items(self, link: Link, items: list[Reply]) -> None:
         """Handle the items of a frame, except for the responses to pending requests."""
@@ -99,12 +100,13 @@ class LinkListener(Protocol):
 class Link(asyncio.BufferedProtocol):
     """A WebSocket connection to `/stream`. Create it with `open`.
 
+    The node's first item completes the opening, and sets `address`, `owners` and `max_frame_bytes`.
+
     Attributes:
         token: The bearer token of the handshake.
-        address: The address by which the cluster knows the node. Earlier releases report none.
-        owners: The address of each partition's owner according to the node, if it reports them.
-        max_frame_bytes: The node's limit on a frame. Nodes before 0.5.0 report none.
-        largest_frame: The size of the largest frame that was sent, and the number of its items.
+        address: The address by which the cluster knows the node.
+        owners: The address of each partition's owner, or None where the node knows no owner.
+        max_frame_bytes: The node's limit on a frame.
         pending: The requests that await a response, by `cid`, oldest first.
         subscriptions: The subscriptions on this link, by `cid`.
         close_code: The code with which the node closed the connection, if it did.
@@ -114,10 +116,9 @@ class Link(asyncio.BufferedProtocol):
     def __init__(self, node: Node, listener: LinkListener) -> None:
         self.node = node
         self.token = node.token.get()
-        self.address: str | None = None
-        self.owners: list[str | None] | None = None
-        self.max_frame_bytes: int | None = None
-        self.largest_frame = (0, 0)
+        self.address = ""
+        self.owners: list[str | None] = []
+        self.max_frame_bytes = MAX_FRAME_BYTES
         self.pending: dict[int, PendingRequest] = {}
         self.subscriptions: dict[int, CreditSource] = {}
         self.is_late = self.is_lost = False
@@ -196,7 +197,7 @@ class Link(asyncio.BufferedProtocol):
 
     def send_request(self, request: PendingRequest) -> None:
         """Send a request. Its future receives the response."""
-        if self.max_frame_bytes is not None and len(request.item) + 2 > self.max_frame_bytes:
+        if len(request.item) + 2 > self.max_frame_bytes:
             # The node would close the connection, on which other requests are in flight.
             body = {"error": "Request body too large", "limit": self.max_frame_bytes}
             request.future.set_result(Reply(413, body))
@@ -256,7 +257,7 @@ class Link(asyncio.BufferedProtocol):
                 items.append(credit_item)
         self._credited.clear()
         start = size = 0
-        max_bytes = min(MAX_FRAME_BYTES, self.max_frame_bytes or self._listener.assumed_frame_bytes)
+        max_bytes = min(MAX_FRAME_BYTES, self.max_frame_bytes)
         for end, item in enumerate(items):
             size += len(item) + 1
             if end > start and (size >= max_bytes or end - start == MAX_FRAME_ITEMS):
@@ -268,10 +269,7 @@ class Link(asyncio.BufferedProtocol):
 
     def _send_frame(self, items: list[bytes]) -> None:
         self.frames += 1
-        frame = b"[%b]" % b",".join(items)
-        if len(frame) > self.largest_frame[0]:
-            self.largest_frame = len(frame), len(items)
-        self._protocol.send_text(frame)
+        self._protocol.send_text(b"[%b]" % b",".join(items))
 
     def _write(self) -> None:
         for data in self._protocol.data_to_send():
@@ -364,7 +362,7 @@ class Link(asyncio.BufferedProtocol):
             rejection = Response(response.status_code, headers, bytes(response.body or b""))
             self._opened.set_result(HandshakeRejected(rejection))
         elif self._protocol.handshake_exc is None and self._protocol.subprotocol is None:
-            self._opened.set_result(None)  # With the subprotocol, the owners are still to come.
+            self._fail(ConnectionAbortedError(0, _NO_SUBPROTOCOL))
 
     def _on_frame(self, frame: Frame) -> None:
         if frame.opcode is Opcode.TEXT and frame.fin:
@@ -389,12 +387,7 @@ class Link(asyncio.BufferedProtocol):
                 if not request.future.done():
                     request.future.set_result(item)
             elif item.owners is not None:
-                self.address, self.owners = item.node, item.owners
-                self.max_frame_bytes = item.max_frame_bytes
-                if self._opened.done():
-                    self._listener.on_change(self)
-                else:
-                    self._opened.set_result(None)
+                self._on_owners(item, item.owners)
             else:
                 other_items.append(item)
         # A consumer's requests share their frames with its credit, which follows them.
@@ -402,6 +395,16 @@ class Link(asyncio.BufferedProtocol):
         if len(other_items) < len(items):
             self._flush_scheduler.on_response(self)
         self._listener.on_items(self, other_items)
+
+    def _on_owners(self, item: Reply, owners: list[str | None]) -> None:
+        if item.node is None or item.max_frame_bytes is None:
+            self._fail(ConnectionAbortedError(0, _OUTDATED_NODE))
+            return
+        self.address, self.owners, self.max_frame_bytes = item.node, owners, item.max_frame_bytes
+        if self._opened.done():
+            self._listener.on_change(self)
+        else:
+            self._opened.set_result(None)
 
     # --- Liveness ---------------------------------------------------------------------------------
 

@@ -183,7 +183,7 @@ class Session:
         self.connection.remove_subscription(subscription)
 
     async def wait_for_deliveries(self, partition: int) -> None:
-        """Wait for the deliveries in transit from a node that does not support `revoke`."""
+        """Wait for the deliveries in transit to a subscription that has failed."""
         # The response arrives after all earlier deliveries. No subscription has the ID 0, so the
         # request changes nothing.
         item = {"op": "unsubscribe", "subscription": 0}

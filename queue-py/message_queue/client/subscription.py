@@ -50,7 +50,7 @@ class Subscription:
         self._prefetch = prefetch
         self._cid = 0
         self._consumer: Consumer | None = None
-        """The consumer on the current link, or None if there is no link that supports `revoke`."""
+        """The consumer on the current link, or None if there is no link."""
         self._is_revoking = False
         self._buffer: deque[Delivery] = deque()
         """Messages that were received but not yet yielded to the application."""
@@ -75,6 +75,8 @@ class Subscription:
     def _subscribe(self, link: Link) -> None:
         self.link, self._cid = link, self.session.connection.next_cid()
         self._unsent_credit = 0
+        self._consumer = Consumer(self._queue, self.partition, 1 + secrets.randbits(52))
+        self.session.consumers[self._consumer] = None
         item = {
             "op": "subscribe",
             "cid": self._cid,
@@ -82,29 +84,24 @@ class Subscription:
             "prefetch": True,
             "credit": max(0, self._prefetch - self._unsettled),
             "visibility_ms": self._requested_visibility_ms,
+            "consumer": self._consumer.number,
         }
-        # A node of an earlier release reports no owners, and would reject the field.
-        if link.owners is not None:
-            self._consumer = Consumer(self._queue, self.partition, 1 + secrets.randbits(52))
-            self.session.consumers[self._consumer] = None
-            item["consumer"] = self._consumer.number
         link.subscriptions[self._cid] = self
         link.send_item(encode(item))
 
     def _leave_link(self) -> None:
         """Unsubscribe, and revoke the deliveries that have not arrived."""
-        link, self.link = self.link, None
-        if link is None:
+        link, consumer = self.link, self._consumer
+        if link is None or consumer is None:
             return
+        self.link = self._consumer = None
         del link.subscriptions[self._cid]
         link.send_item(encode({"op": "unsubscribe", "subscription": self._cid}))
-        consumer, self._consumer = self._consumer, None
-        if consumer is not None:
-            if self._error is None:
-                self._is_revoking = True
-                self.session.spawn(self._revoke(consumer))
-                return
-            del self.session.consumers[consumer]
+        if self._error is None:
+            self._is_revoking = True
+            self.session.spawn(self._revoke(consumer))
+            return
+        del self.session.consumers[consumer]
         if not (link.is_late or link.is_lost):
             self.session.spawn(self.session.wait_for_deliveries(self.partition))
 

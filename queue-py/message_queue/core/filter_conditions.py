@@ -37,8 +37,8 @@ class Condition(Struct, frozen=True):
     """The cost of testing a short value, where 1 is the cost of comparing two strings."""
     scans: int = 0
     """How often the test may read a whole string, however long it is."""
-    needs_version_3: bool = False
-    """Whether nodes with an older peer protocol cannot parse the condition."""
+    is_costly: bool = False
+    """Whether even a header with a single value is charged to the budget (`cidr`, `wildcard`)."""
     parts: tuple[Condition, ...] = ()
     """The conditions that `test` combines, if any. A costly match runs them one at a time."""
     is_exclusion: bool = False
@@ -71,7 +71,7 @@ def _any_of(conditions: Sequence[Condition]) -> Condition:
         lambda value: any(test(value) for test in tests),
         1 + sum(condition.steps for condition in conditions),
         sum(condition.scans for condition in conditions),
-        any(condition.needs_version_3 for condition in conditions),
+        any(condition.is_costly for condition in conditions),
         tuple(conditions),
     )
 
@@ -142,7 +142,7 @@ def _parse_wildcard(pattern: str) -> Condition:
         else:
             parts[-1] += token.removeprefix("\\")
     if len(parts) == 1:
-        return Condition(lambda value: value == parts[0], needs_version_3=True)
+        return Condition(lambda value: value == parts[0], is_costly=True)
     first, *middle, last = parts
 
     def test(value: object) -> bool:
@@ -160,7 +160,7 @@ def _parse_wildcard(pattern: str) -> Condition:
 
     # In the worst case, `str.find` compares most of a part at each position.
     scans = 1 + max(map(len, middle)) // 16 if middle else 0
-    return Condition(test, len(parts), scans, needs_version_3=True)
+    return Condition(test, len(parts), scans, is_costly=True)
 
 
 def _parse_networks(operands: Sequence[object]) -> Condition:
@@ -181,7 +181,7 @@ def _parse_networks(operands: Sequence[object]) -> Condition:
             return False
         return any(address in network for network in networks)
 
-    return Condition(test, steps=78 + 2 * len(networks), needs_version_3=True)
+    return Condition(test, steps=78 + 2 * len(networks), is_costly=True)
 
 
 def _parse_range(operand: object) -> Condition:
@@ -226,7 +226,7 @@ def _parse_exclusion(operand: object) -> Condition:
         lambda value: value is not MISSING and not excluded.test(value),
         1 + excluded.steps,
         excluded.scans,
-        excluded.needs_version_3,
+        excluded.is_costly,
         (excluded,),
         is_exclusion=True,
     )

@@ -258,11 +258,11 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     # Partitions whose leader is a third node that responds to the sender. A receiver that cannot
     # reach that leader may relay requests through the sender.
     relays: tuple[PartitionId, ...] = ()
-    log_end: Count = 0  # A number that grows with the sender's log.
-    # The last `log_end` of the receiver's previous incarnation. If the receiver started with less,
-    # its disk was rolled back. A cluster that has an ID uses the directories' sightings instead.
+    # Two unused fields, which keep `disk` at its position in the array. Release 0.5.0 sends the
+    # ends of logs in them, and treats 0 as unknown.
+    log_end: Count = 0
     peer_log_end: Count = 0
-    disk: DiskState = DiskState.HEALTHY  # The sender's disk. Earlier releases omit and ignore it.
+    disk: DiskState = DiskState.HEALTHY  # The sender's disk.
 
 
 @final
@@ -330,7 +330,7 @@ class Vote(Struct, frozen=True, array_like=True, tag=6):
     epoch: Count
     status: ReplicaStatus
     summary: Summary
-    withdrawn: Chunks = ()  # `PartitionState.withdrawn`. Release 0.4.0 omits and ignores it.
+    withdrawn: Chunks = ()  # `PartitionState.withdrawn`.
 
 
 class Refusal(Struct, frozen=True, array_like=True, tag=7):

@@ -219,8 +219,8 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
     """An operation that lists the queues of all partitions that the receiving node leads."""
 
-    partition: PartitionId | None = None
-    """A partition that the node must lead. See `node/listing.py`. Earlier releases send None."""
+    partition: PartitionId
+    """A partition that the node must lead. See `node/listing.py`."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):
@@ -340,7 +340,7 @@ class ShowTopic(Struct, frozen=True, array_like=True, tag=20):
 class ListTopics(Struct, frozen=True, array_like=True, tag=21):
     """An operation that lists the topics of all partitions that the receiving node leads."""
 
-    partition: PartitionId | None = None
+    partition: PartitionId
     """As in `ListQueues`."""
     queues: tuple[str, ...] | None = None
     """As in `ShowTopic`. Topics to which none of these queues subscribes may be omitted too."""
@@ -445,9 +445,6 @@ Operation = (
     | Export
 )
 
-Version2Operation = Revoke | TopicOperation | ListTopics | Transfer | Export
-"""Operations that a peer can decode only if it supports version 2 of the protocol."""
-
 
 def target_partition(op: Operation) -> int:
     """Return an operation's partition, or `RING_PARTITION` if no queue is involved."""
@@ -456,7 +453,7 @@ def target_partition(op: Operation) -> int:
     if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend, Export)):
         return op.partition
     if isinstance(op, (ListQueues, ListTopics)):
-        return RING_PARTITION if op.partition is None else op.partition
+        return op.partition
     if isinstance(op, ChangeRing):
         return RING_PARTITION
     return partition_of(op.topic if isinstance(op, TopicOperation) else op.queue)
@@ -511,20 +508,16 @@ class SettledRuns(Struct, frozen=True, array_like=True):
     """The untagged LSNs of messages that were delivered again or moved to another queue."""
     unknown: tuple[int, ...]
     """The untagged LSNs that were never issued."""
-    tags: tuple[int, ...] = ()
-    """The tags of `overtaken` followed by those of `unknown`. Earlier releases send none."""
+    tags: tuple[int, ...]
+    """The tags of `overtaken` followed by those of `unknown`."""
 
     def overtaken_lsns(self) -> list[int]:
         """Return the tagged LSNs of `overtaken`."""
-        return _with_tags(self.overtaken, self.tags)
+        return list(map(tag_lsn, self.overtaken, self.tags))
 
     def unknown_lsns(self) -> list[int]:
         """Return the tagged LSNs of `unknown`."""
-        return _with_tags(self.unknown, self.tags[len(self.overtaken) :])
-
-
-def _with_tags(lsns: tuple[int, ...], tags: tuple[int, ...]) -> list[int]:
-    return list(map(tag_lsn, lsns, tags)) if tags else list(lsns)
+        return list(map(tag_lsn, self.unknown, self.tags[len(self.overtaken) :]))
 
 
 ack_statuses_decoder: Final = msgspec.msgpack.Decoder(AckStatuses)

@@ -14,9 +14,6 @@ nested, so its conditions always need the list:
     {"$body": {"matches": {"customer": {"country": ["ID", "SG"]}}}}
 
 The key `customer.country` addresses the same field, and also a field with that exact name.
-
-Earlier releases reject `matches` as an unknown operator. They therefore cannot mistake a body
-filter for one on headers.
 """
 
 from __future__ import annotations
@@ -127,7 +124,7 @@ class _Policy:
             value = headers.get(name, MISSING)
             if isinstance(value, list):
                 is_match = yield from _matches_any(condition, value)
-            elif condition.needs_version_3:
+            elif condition.is_costly:
                 is_match = yield from _matches_any(condition, [value])
             else:
                 is_match = condition.test(value)
@@ -160,23 +157,13 @@ class _Policy:
                 return True
         return not self.alternatives
 
-    def needs_version_3(self) -> bool:
-        return any(condition.needs_version_3 for condition in self.conditions.values()) or any(
-            policy.needs_version_3() for policy in self.alternatives
-        )
-
 
 class Filter:
-    """A parsed filter. Create it with `parse_filter`.
-
-    Attributes:
-        needs_version_3: Whether nodes with an older peer protocol cannot parse the filter.
-    """
+    """A parsed filter. Create it with `parse_filter`."""
 
     def __init__(self, policy: _Policy, is_for_body: bool) -> None:
         self._policy = policy
         self._is_for_body = is_for_body
-        self.needs_version_3 = is_for_body or policy.needs_version_3()
 
     def matches(self, message: Candidate, budget: Budget) -> bool:
         """Return whether a message passes the filter, or raise `BudgetExceededError`."""

@@ -51,7 +51,7 @@ MAX_CONCURRENT = 32
 MAX_NOT_READY_S = 30.0
 """How long a node that could serve stays not ready while it applies the file.
 
-Without a limit, a declaration that nodes of an earlier release cannot store would stall an upgrade.
+Without a limit, a declaration that the cluster cannot store would stall a rolling restart.
 """
 
 T = TypeVar("T")

@@ -66,15 +66,12 @@ class NodeDirectory:
 
     Attributes:
         holdings: Returns what the directory holds now.
-        has_earlier_release_source: Returns whether a peer of release 0.4.0, which sends no reports,
-            knows an owner for every partition.
         on_unproven: Receives the partitions that the running peers cannot restore, whenever the
             lifecycle has needed a proof.
     """
 
     def __init__(self, config: Config) -> None:
         self.holdings: Callable[[], Holdings] = Holdings
-        self.has_earlier_release_source: Callable[[], bool] = lambda: False
         self.on_unproven: Callable[[frozenset[int]], None] = lambda _: None
         self.lifecycle = Lifecycle(
             config.data_dir,
@@ -91,7 +88,7 @@ class NodeDirectory:
         has_cluster_id = lifecycle.record.cluster_id or any(each.cluster_id for each in reports)
         is_copying = lifecycle.condition in (Condition.EMPTY, Condition.INCOMPLETE)
         # Until a bootstrap or an upgrade has finished, only the rules of elections apply.
-        if (is_copying and not has_cluster_id) or self.has_earlier_release_source():
+        if is_copying and not has_cluster_id:
             self.on_unproven(frozenset())
             return None
         rings = [each.ring for each in (own, *(each for _, each in peers)) if each.ring is not None]

@@ -11,22 +11,20 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, get_args
+from typing import Final
 
 from msgspec.structs import replace
 
-from message_queue.api.responses import NOT_UPGRADED, definite_failure, unknown_outcome
+from message_queue.api.responses import unknown_outcome
 from message_queue.core.ids import tag_lsn, untag_lsn
 from message_queue.core.operations import (
     RESUME_ORDER,
     Cancel,
-    ConfigureTopic,
     Consume,
     Extend,
     Forward,
     ForwardCancel,
     ForwardResponse,
-    ListTopics,
     Nack,
     NodeMessage,
     Operation,
@@ -35,13 +33,10 @@ from message_queue.core.operations import (
     Revoke,
     Settle,
     SettleRuns,
-    Subscribe,
     Ticket,
-    Version2Operation,
     target_partition,
 )
 from message_queue.core.placement.ring import stable_hash
-from message_queue.core.topic_versions import needs_version_3
 
 MAX_FORWARDS = 20_000
 """Maximum number of forwarded operations in flight."""
@@ -49,7 +44,6 @@ UNDO_WINDOW_S = 5.0
 """How long the forwarding node can still undo the leases of a delivery."""
 NO_RESPONSE = unknown_outcome("No answer from the owner")
 
-_VERSION_2_TYPES: Final = frozenset(get_args(Version2Operation))
 _TYPES_WITH_LSNS: Final = frozenset({Settle, SettleRuns, Nack, Extend})
 _NO_TICKET: Final = Ticket()
 
@@ -62,20 +56,12 @@ class ForwardSender:
 
     Args:
         send: Queues a message for a peer.
-        protocol_version: Returns the protocol version of a peer.
         revoke: Starts an operation that releases lost deliveries.
         identity: A text that differs for every node and every start.
     """
 
-    def __init__(
-        self,
-        send: Send,
-        protocol_version: Callable[[int], int],
-        revoke: Callable[[Revoke], None],
-        identity: str,
-    ) -> None:
+    def __init__(self, send: Send, revoke: Callable[[Revoke], None], identity: str) -> None:
         self._send = send
-        self._protocol_version = protocol_version
         self._revoke = revoke
         self._loop = asyncio.get_running_loop()
         self._number = 0
@@ -110,16 +96,6 @@ class ForwardSender:
                 wire_operation = operation = replace(operation, ticket=ticket)
         elif type(operation) in _TYPES_WITH_LSNS:
             wire_operation, tags = _split_tags(operation)
-        elif type(operation) in _VERSION_2_TYPES and self._protocol_version(position) < 2:
-            done(_response_of_older_release(operation))
-            return None
-        elif (
-            isinstance(operation, (Subscribe, ConfigureTopic))
-            and self._protocol_version(position) < 3
-            and needs_version_3(operation)
-        ):
-            done(NOT_UPGRADED)
-            return None
         forward = Forward(number, wire_operation, order, tags, relay, relayed_for)
         if len(self._waiting) >= MAX_FORWARDS or not self._send(position, forward):
             done(None)
@@ -274,15 +250,6 @@ class ForwardHandler:
             # A restarted peer reuses forward numbers, so the key may belong to a new long poll.
             if key not in self._polling:
                 self._cancels.pop(key, None)
-
-
-def _response_of_older_release(operation: Operation) -> Response:
-    """Respond in place of a peer that could not decode the operation."""
-    if isinstance(operation, Revoke):
-        return Response(200, b'{"released":0}')
-    if isinstance(operation, ListTopics):
-        return Response(200, b"[]")
-    return definite_failure("Owner runs an earlier release", "Upgrade all nodes first")
 
 
 def _split_tags(op: Operation) -> tuple[Operation, tuple[int, ...]]:

@@ -33,10 +33,7 @@ class _Share(Struct):
     items: list[msgspec.Raw]
 
 
-_share_decoder: Final[msgspec.json.Decoder[_Share | list[msgspec.Raw]]] = msgspec.json.Decoder(
-    _Share | list[msgspec.Raw]
-)
-"""Earlier releases respond with the items alone."""
+_share_decoder: Final = msgspec.json.Decoder(_Share)
 
 
 class ListingNode(Protocol):
@@ -68,8 +65,6 @@ class ListingLeader(Protocol):
 async def list_share(leaders: Sequence[ListingLeader], op: ListQueues | ListTopics) -> Response:
     """Return the response to a list operation, given the leaders that serve on this node."""
     items = await encode_json_list(item for leader in leaders for item in _describe(leader, op))
-    if op.partition is None:
-        return Response(200, items)
     partitions = msgspec.json.encode([leader.partition for leader in leaders])
     return Response(200, b'{"partitions":%b,"items":%b}' % (partitions, items))
 
@@ -94,20 +89,16 @@ async def collect(
     missing = set(range(PARTITIONS))
     items: dict[str, dict[str, Any]] = {}
     while True:
-        by_leader: dict[int | None, list[int]] = {}
+        by_leader: dict[int | None, int] = {}
         for partition in sorted(missing):
-            by_leader.setdefault(node.leader(partition), []).append(partition)
-        requests = [node.execute(operation(partitions[0])) for partitions in by_leader.values()]
+            by_leader.setdefault(node.leader(partition), partition)
+        requests = [node.execute(operation(partition)) for partition in by_leader.values()]
         has_failed = False
-        for (leader, partitions), response in zip(
-            by_leader.items(), await asyncio.gather(*requests), strict=True
-        ):
+        for response in await asyncio.gather(*requests):
             if response.status != 200:
                 has_failed = True
                 continue
             share = _share_decoder.decode(response.body)
-            if isinstance(share, list):
-                share = _Share(partitions[:1] if leader is None else partitions, share)
             missing.difference_update(share.partitions)
             async for texts in iter_chunks(share.items):
                 items.update((item[name_field], item) for item in map(msgspec.json.decode, texts))

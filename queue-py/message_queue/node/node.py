@@ -200,7 +200,7 @@ class QueueNode:
             on_blocked=node._on_space_changed,
             recovered=recovered,
         )
-        recovered, log_end = node.store.recovered, node.store.log_end
+        recovered = node.store.recovered
         if is_copy:
             await withdraw_copy(node.store, data_dir.path, events)
         anchors.mark_original(data_dir.path)
@@ -210,8 +210,6 @@ class QueueNode:
             assignment,
             node.store,
             incarnation=node.incarnation,
-            # Peers of release 0.4.0 report a rollback only in their heartbeats.
-            log_end=0 if lifecycle.record.cluster_id else log_end,
             now_ms=now_ms,
             wall_ms=wall_ms(),
         )
@@ -313,7 +311,7 @@ class QueueNode:
         is_list = type(op) is ListQueues or type(op) is ListTopics
         if leader is not None and not is_list:
             return leader.begin(op, done)
-        if isinstance(op, (ListQueues, ListTopics)) and (leader or op.partition is None):
+        if isinstance(op, (ListQueues, ListTopics)) and leader is not None:
             leaders = list(filter(None, map(self.serving_leader, self.leaders)))
             self.spawn(reply_when_done(partial(list_share, leaders, op), done))
         elif isinstance(op, ChangeRing) and not (self.stopping or self.is_suspended):
@@ -411,7 +409,7 @@ class QueueNode:
         """Rebuild the delivery state of a partition that this node now leads, and serve it."""
         partition, epoch = acquired.partition, acquired.epoch
         state = self.replicator.state(partition)
-        tag = choose_tag(self.incarnation, partition, epoch, self.links.oldest_version)
+        tag = choose_tag(self.incarnation, partition, epoch)
         takeover = Takeover(acquired, state, self.store, tag, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
         for chunk in list(state.held.iter_chunks()):
@@ -498,14 +496,6 @@ class QueueNode:
     def send(self, position: int, message: NodeMessage) -> bool:
         """Queue a message for a peer. Return False if the connection is down or congested."""
         return self.links.send(position, message)
-
-    def protocol_version(self, position: int) -> int:
-        """Return the protocol version of the connection to a peer."""
-        return self.links.version(position)
-
-    def all_peers_support(self, version: int) -> bool:
-        """Return whether all peers are known to support a protocol version."""
-        return self.links.all_support(version)
 
     def on_batch(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
         """Handle a frame of messages from a peer."""
@@ -616,7 +606,7 @@ class QueueNode:
         self.disk.tick(now_ms)
         self._update_disk_state()
         purging = [leader.partition for leader in self._ticks.leaders if leader.machine.is_purging]
-        self.apply(self.replicator.tick(now_ms, self.store.log_end, purging))
+        self.apply(self.replicator.tick(now_ms, purging))
         self._handle_silence()
 
     def _check_leaders(self, now_s: float) -> None:

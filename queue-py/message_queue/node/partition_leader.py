@@ -28,7 +28,6 @@ from message_queue.api.rendering import (
     slice_of,
 )
 from message_queue.api.responses import (
-    NOT_UPGRADED,
     error_response,
     render,
     render_optional,
@@ -77,7 +76,6 @@ from message_queue.core.operations import (
     Unsubscribe,
 )
 from message_queue.core.sequence_sets import Spans
-from message_queue.core.topic_versions import needs_version_3, uses_version_3
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover
@@ -172,9 +170,6 @@ class LeadingNode(MatchingNode, ListingNode, Protocol):
 
     def is_busy_storing(self, partition_bytes: int) -> bool:
         """Return whether a partition that is storing `partition_bytes` must accept no more yet."""
-
-    def all_peers_support(self, version: int) -> bool:
-        """Return whether all peers are known to support a protocol version."""
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Report a new operation, and schedule a proposal of the leader's next batch."""
@@ -277,8 +272,6 @@ class PartitionLeader:
             purge = partial(self._purger.run, op, partial(self._begin_other, op=op))
             node.spawn(reply_when_done(purge, done))
             return None
-        elif isinstance(op, (Subscribe, ConfigureTopic)) and self._must_wait_for_upgrade(op):
-            response = NOT_UPGRADED
         else:
             if isinstance(op, (Subscribe, Configure)):
                 queue, op = self._keeper.plan(op)
@@ -337,12 +330,6 @@ class PartitionLeader:
         no_space = self._check_can_store()
         result = self.inbox.accept(token, op, now_ms, wall_ms, has_space=no_space is None)
         return no_space if isinstance(result, NoSpace) else render_optional(result)
-
-    def _must_wait_for_upgrade(self, op: Subscribe | ConfigureTopic) -> bool:
-        if self.node.all_peers_support(3) or not needs_version_3(op):
-            return False
-        topic = self.fanout.topics.by_name.get(op.topic)
-        return topic is None or not uses_version_3(topic)
 
     async def _keep_and_run(self, queue: str, op: Subscribe | Configure) -> Response | None:
         """Make a queue permanent, and then run the marked operation that refers to it."""

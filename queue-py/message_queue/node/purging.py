@@ -67,9 +67,9 @@ class Purger:
         lineage, lsn = self._inbox.position(queue, topic) or (0, 0)
         show = ShowTopic(topic, with_end=True, after=(lineage, lsn_to_wire(lsn)), queues=(queue,))
         response = await self._node.execute(show)
-        description = msgspec.json.decode(response.body)
-        if "end" not in description:  # The request failed, or went to an earlier release.
+        if response.status != 200:
             return response
+        description = msgspec.json.decode(response.body)
         pending = {item["queue"]: item["pending"] for item in description["subscriptions"]}
         end = tuple(description["end"])
         return await self._commit(

@@ -37,7 +37,6 @@ def build_replication_config(
     store: Store,
     *,
     incarnation: int,
-    log_end: int,
     now_ms: int,
     wall_ms: int,
 ) -> ReplicationConfig:
@@ -53,7 +52,6 @@ def build_replication_config(
         else NEVER_MS,
         fresh=not store.states,
         seed=incarnation,
-        log_end=log_end,
         wall_ms=wall_ms,
         downtime_ms=estimate_downtime_ms(
             store.recovered.clock, now_ms, wall_ms, alone=len(assignment.ring.members) == 1

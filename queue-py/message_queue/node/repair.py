@@ -19,7 +19,7 @@ from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.proof import has_single_copies, required_partitions
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import CoreEvent
-from message_queue.node.directory import ACCEPT_COMMAND, Holdings, NodeDirectory, read_holdings
+from message_queue.node.directory import ACCEPT_COMMAND, Holdings, NodeDirectory
 from message_queue.node.node import QueueNode
 from message_queue.storage import anchors, ring_file
 from message_queue.storage.data_dir import Identity
@@ -64,7 +64,6 @@ class RepairSupervisor:
         directory.holdings = lambda: Holdings.from_states(
             node.position, core.ring, node.store.states
         )
-        directory.has_earlier_release_source = self._has_earlier_release_source
         directory.on_unproven = self._on_unproven
         lifecycle.members = self._list_members
         if lifecycle.condition in (Condition.DAMAGED, Condition.OUTDATED):
@@ -115,12 +114,6 @@ class RepairSupervisor:
         is_new = self._lifecycle.state is State.BOOTSTRAPPING
         count = 0 if is_new else sum(partition < PARTITIONS for partition in self._remaining)
         self._node.metrics.partitions_repairing = count
-
-    def _has_earlier_release_source(self) -> bool:
-        if self._lifecycle.record.cluster_id:
-            return False
-        reporting = {each.position for _, each in read_holdings(self._lifecycle.running_peers())}
-        return bool(self._node.metrics.peers_connected and self._node.links.connected - reporting)
 
     def _on_unproven(self, partitions: frozenset[int]) -> None:
         # A node that has reported the loss of its only copy continues with the other messages.

@@ -106,9 +106,6 @@ class RoutingNode(Protocol):
     def send(self, position: int, message: NodeMessage) -> bool:
         """Queue a message for a peer."""
 
-    def protocol_version(self, position: int) -> int:
-        """Return the protocol version of the connection to a peer."""
-
     def find_relay(self, partition: int) -> int | None:
         """Return a peer that can reach the partition's leader, if there is one."""
 
@@ -193,10 +190,7 @@ class Router:
         self._loop = asyncio.get_running_loop()
         self._extra_timeout_s = CLASSROOM_EXTRA_TIMEOUT_S if slow_motion else 0.0
         self.forwards = ForwardSender(
-            node.send,
-            node.protocol_version,
-            self._revoke_soon,
-            f"{node.position}/{node.incarnation}",
+            node.send, self._revoke_soon, f"{node.position}/{node.incarnation}"
         )
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
         """For each (partition, ordered), a heap of the operations that wait for a leader."""

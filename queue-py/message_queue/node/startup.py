@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Final
 
-import aiohttp
 from msgspec.structs import replace
 
 from message_queue.config import Config
@@ -35,8 +34,6 @@ log = logging.getLogger(__name__)
 
 SURVEY_S: Final = 0.25
 """How long a node waits for its peers' reports before it writes to an intact directory."""
-PROBE_INTERVAL_S: Final = 2.0
-"""It exceeds the time for which a node stays ready after a partition has lost its owner."""
 
 
 class Startup:
@@ -47,17 +44,14 @@ class Startup:
     ) -> None:
         self._config = config
         self._lifecycle = directory.lifecycle
-        self._client_ssl = client_ssl
         self._holdings = Holdings()
         self._recovered = RecoveryResult()
         self._incarnation = b""  # The content of that file at the latest inspection.
-        self._has_earlier_release_source = False
         self._is_salvage_due = False  # Decided at the gate, while the peers' reports are current.
         self.inquiries = gate.Inquiries(
             self._lifecycle, SERVICE, (), secret=config.cluster_secret, client_ssl=client_ssl
         )
         directory.holdings = lambda: self._holdings
-        directory.has_earlier_release_source = lambda: self._has_earlier_release_source
 
     async def wait_until_usable(
         self, get_stop_event: Callable[[], asyncio.Event], listen: Callable[[], Awaitable[None]]
@@ -68,7 +62,7 @@ class Startup:
         async def begin_waiting() -> None:
             stopping = asyncio.create_task(get_stop_event().wait())
             stopping.add_done_callback(lambda _: stop_event.set())
-            tasks.extend((stopping, asyncio.create_task(self._probe_earlier_releases())))
+            tasks.append(stopping)
             await listen()
 
         try:
@@ -165,22 +159,3 @@ class Startup:
             elif report.condition is Condition.DAMAGED and peer.is_corrupt:
                 sources[peer.position] = ALL_PARTITIONS
         return not find_unproven(own.ring, own.position, sources)
-
-    async def _probe_earlier_releases(self) -> None:
-        """Keep checking `/readyz` of the peers that send no reports."""
-        while True:
-            await asyncio.sleep(PROBE_INTERVAL_S)
-            urls = (
-                () if self._lifecycle.record.cluster_id else sorted(self.inquiries.without_reports)
-            )
-            self._has_earlier_release_source = any([await self._is_ready(url) for url in urls])
-
-    async def _is_ready(self, url: str) -> bool:
-        try:
-            async with (
-                bootstrap.join_session(self._client_ssl) as session,
-                session.get(f"{url}/readyz") as response,
-            ):
-                return response.status == 200
-        except (aiohttp.ClientError, OSError):
-            return False

@@ -15,14 +15,11 @@ from message_queue.storage.store import Store
 log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
 
 
-def choose_tag(incarnation: int, partition: int, epoch: int, oldest_peer_version: int) -> int:
+def choose_tag(incarnation: int, partition: int, epoch: int) -> int:
     """Choose the tag for the message IDs of an epoch (see `core.ids`).
 
-    The incarnation derives from the wall clock, so it differs in every history. During a
-    rolling upgrade the tag is 0, because an older successor would deliver under other IDs.
+    The incarnation derives from the wall clock, so it differs in every history. The tag is never 0.
     """
-    if oldest_peer_version < 2:
-        return 0
     return stable_hash(f"{incarnation}/{partition}/{epoch}") % ((1 << TAG_BITS) - 1) + 1
 
 

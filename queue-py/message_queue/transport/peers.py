@@ -27,13 +27,12 @@ from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
 
-VERSIONS = (1, 3)
+VERSIONS = (3, 3)
 """The oldest and newest protocol versions that this release supports.
 
 Consecutive releases share at least one. Appending a field to a message needs no new version,
-because older nodes ignore it. A new message type does, so check the link's `version` before sending
-one. Version 2 added the operations in `Version2Operation`, and tags in message IDs. Version 3
-added the options in `core/topic_versions.py`.
+because the previous release ignores it. A new message type does, so check the link's `version`
+before sending one.
 """
 MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
@@ -111,8 +110,6 @@ class PeerTransport(Generic[M]):
         self._may_be_new = may_be_new
         self._on_incoming = on_incoming
         self._known_ids: dict[int, str] = {me.position: me.node_id}
-        self._versions: dict[int, int] = {}
-        """The protocol version of each peer's latest link."""
         self.on_responses_lost: Callable[[int], None] = lambda position: None
         """Called when an incoming link opens or closes, because messages may have been lost."""
         self._started = False
@@ -164,19 +161,6 @@ class PeerTransport(Generic[M]):
     def incoming(self) -> list[connections.Link[int, Hello, M]]:
         """The links that peers have opened to this node."""
         return list(self._links.incoming.values())
-
-    def version(self, position: int) -> int:
-        """Return the protocol version of a peer. One that never connected is assumed current."""
-        return self._versions.get(position, VERSIONS[1])
-
-    @property
-    def oldest_version(self) -> int:
-        """The lowest `version` of any peer."""
-        return min(map(self.version, self._urls), default=VERSIONS[1])
-
-    def all_support(self, version: int) -> bool:
-        """Return whether every peer has connected, and did so with at least this version."""
-        return all(self._versions.get(position, 0) >= version for position in self._urls)
 
     def update_metrics(self, metrics: Metrics) -> None:
         """Copy the links' counters into `metrics`."""
@@ -233,7 +217,6 @@ class PeerTransport(Generic[M]):
         self._on_batch(link.key, link.hello.incarnation, messages)
 
     def _handle_link_up(self, link: connections.Link[int, Hello, M]) -> None:
-        self._versions[link.key] = link.version
         if link.is_outgoing:
             self._on_up(link.hello)
         else:

@@ -175,7 +175,9 @@ class SoloNode:
         if rejection is not None:
             return rejection
         if isinstance(operation, ListTopics):
-            return Response(200, b"[]")
+            return Response(
+                200, msgspec.json.encode({"partitions": [operation.partition], "items": []})
+            )
         assert isinstance(operation, Produce | Redrive | Configure | Purge | Consume)
         response = await perform(await self.lead(operation.queue), operation)
         return response if response is not None else error_response(503, "moved")

@@ -12,6 +12,7 @@ import pytest
 
 from message_queue.api import frames
 from message_queue.client import OutcomeUnknown, QueueClient, QueueError, Unavailable, dialer
+from message_queue.vendor.nodekit.formats.json_codec import encode
 from queue_support.sim.client_world import World, simulate
 from queue_support.sim.full_node import Machine
 
@@ -250,21 +251,27 @@ def test_unrepeatable_produce_fails_soon_if_its_node_is_silent(tmp_path: Path) -
     simulate(1, tmp_path, scenario, initial_nodes=3)
 
 
-def test_node_of_an_earlier_release_is_used_without_the_new_items(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("name", "replacement"),
+    [
+        ("SUBPROTOCOL", "unknown"),
+        ("encode_owners", lambda node, owners, _: encode({"node": node, "owners": owners})),
+    ],
+)
+def test_outdated_node_is_not_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, replacement: object
 ) -> None:
-    """Such a node ignores the subprotocol, so it reports no owners and supports no `revoke`."""
+    """Such a node ignores the subprotocol, or reports no limit on a frame."""
 
     async def scenario(world: World) -> None:
         async def work() -> None:
-            async with world.client() as client, aclosing(client.consume("jobs")) as messages:
-                await client.produce_many("jobs", range(3))
-                await (await anext(messages)).ack()
+            async with world.client(timeout=2) as client:
+                with pytest.raises(Unavailable, match=r"release 0\.4\.0 or earlier"):
+                    await client.produce("jobs", 1)
 
         await world.program().run(work())
-        assert await world.attempts("jobs") == {1: 1, 2: 1}
 
-    monkeypatch.setattr(frames, "SUBPROTOCOL", "unknown")
+    monkeypatch.setattr(frames, name, replacement)
     simulate(1, tmp_path, scenario)
 
 

@@ -1,10 +1,8 @@
-"""Simulations of a node that is started on an older copy of its data directory.
-
-These nodes exchange no reports about their directories, as in a cluster with release 0.4.0.
-"""
+"""Simulations of a node that is started on an older copy of its data directory."""
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -12,8 +10,10 @@ import pytest
 
 from message_queue.core.operations import Consume
 from message_queue.storage import anchors
+from message_queue.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE
 from queue_support.sim.full_node import Machine
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
+from queue_support.sim.servers import ServerCluster, simulate
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -58,42 +58,36 @@ def test_copied_directory_does_not_vote(
     assert caplog.text.count("is a copy") == 1
 
 
-def test_running_peer_detects_a_restored_snapshot(tmp_path: Path) -> None:
-    async def script(cluster: ScriptedCluster) -> None:
-        a, b, c = cluster.machines
-        save_copy(b)
-        for node in (a, b):
-            cluster.cut(node, c)
-            cluster.cut(c, node)
-        await cluster.produce("jobs", "confirmed by a and b")
-        await cluster.sleep(0.5)
-        roll_back(b)
+def test_running_peer_detects_a_restored_snapshot_without_a_cluster_id(tmp_path: Path) -> None:
+    """Data from before 0.5.0 has no cluster ID until all members have been running together."""
+
+    async def script(cluster: ServerCluster) -> None:
+        a, b, c = machines = cluster.running
+        for machine in machines:
+            machine.kill()
+            for name in (RECORD_FILE, SIGHTINGS_FILE):
+                (machine.directory / name).unlink(missing_ok=True)
+        a.start()
+        b.start()
+        await cluster.call("POST", "/produce", {"queue": "jobs", "body": "before"})
+        snapshot = shutil.copytree(b.directory, tmp_path / "snapshot")
+        await cluster.call("POST", "/produce", {"queue": "jobs", "body": "after"})
+        await asyncio.sleep(2)  # The nodes exchange reports once per second.
+        assert (await cluster.call("GET", "/status", via=a))["directory"]["cluster_id"] is None
+        b.erase()
+        shutil.copytree(snapshot, b.directory)
         anchors.mark_original(b.directory)  # A snapshot keeps the identity of every file.
         b.start()
-        await cluster.until(lambda: b.node and "rolled_back" in b.node.metrics.core_events)
+        await asyncio.sleep(2)
+        assert "outdated" in (await cluster.request(b, "GET", "/readyz"))[1]["reason"]
         a.kill()
-        cluster.heal()
-        await cluster.sleep(3)
-        await cluster.start_all()
-        assert bodies(await cluster.consume("jobs")) == ["confirmed by a and b"]
+        c.start()
+        await asyncio.sleep(3)
+        assert (await cluster.request(c, "GET", "/consume?queue=jobs"))[0] == 503
+        await cluster.start(a)
+        assert [each["body"] for each in await cluster.consume_all("jobs")] == ["before", "after"]
 
-    run_script(tmp_path, script)
-
-
-def test_restarts_are_not_mistaken_for_a_rollback(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def script(cluster: ScriptedCluster) -> None:
-        a, b, _ = cluster.machines
-        for restarted in ([a], [a, b], cluster.machines):
-            await cluster.produce("jobs", 1)
-            await cluster.sleep(2)
-            for machine in restarted:
-                machine.kill(power=True)
-            await cluster.start_all()
-
-    run_script(tmp_path, script)
-    assert "rolled_back" not in caplog.text
+    simulate(1, tmp_path, script)
 
 
 def test_restarted_and_renamed_directories_are_trusted(tmp_path: Path) -> None:

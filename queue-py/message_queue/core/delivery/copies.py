@@ -47,10 +47,7 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
     provisional_id: str = ""
     """See `Publication.provisional_id`."""
     deferred: str = ""
-    """Those of `targets` whose filters have not been matched yet, in the same format.
-
-    Earlier releases ignore this field, and deliver the message to all of `targets`.
-    """
+    """Those of `targets` whose filters have not been matched yet, in the same format."""
     attributes: bytes | None = None
     """See `Publication.attributes`. They are stored only if a match is deferred."""
 

@@ -26,7 +26,7 @@ class EpochTags:
 
     Args:
         epoch: The epoch that this node leads.
-        tag: The tag for that epoch. With 0, IDs have the form that earlier releases issue.
+        tag: The tag for that epoch. With 0, IDs carry no tag, as in the data of release 0.2.0.
     """
 
     def __init__(self, epoch: int, tag: int) -> None:

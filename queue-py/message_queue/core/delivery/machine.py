@@ -105,8 +105,7 @@ class PartitionMachine:
         covers: Returns whether the replicated context covers an LSN, which means that it was
             issued.
         index_view: The index of the messages on disk, or None if all messages stay in memory.
-        tag: The random number that the IDs of this epoch carry (see `core.ids`). It is 0 while
-            the cluster has nodes of an earlier release.
+        tag: The random number that the IDs of this epoch carry (see `core.ids`).
         lineage: The random number that identifies the partition's bootstrap.
     """
 
@@ -124,8 +123,6 @@ class PartitionMachine:
         self.epoch = epoch
         self.queues = PartitionQueues(epoch, index_view)
         self.lineage = lineage
-        self._combines_marks = tag != 0
-        """Whether all nodes can decode `DedupeMarks`. A nonzero tag implies that."""
         self.tags = EpochTags(epoch, tag)
         self.changed_topics: set[str] = set()
         """The topics whose log or subscribers have changed. The node clears this set."""
@@ -303,7 +300,7 @@ class PartitionMachine:
             or produce_batch.queue != queue
             or produce_batch.body_bytes >= MAX_PRODUCE_BATCH_BYTES
         ):
-            produce_batch = ProduceBatch(queue, self._combines_marks)
+            produce_batch = ProduceBatch(queue)
             self._batched.append(produce_batch)
         new_count, size = produce_batch.add(
             token, op, self.dedupe_window, self._metas, now_ms, wall_ms
@@ -594,7 +591,8 @@ class PartitionMachine:
         for item in batched:
             if type(item) is ProduceBatch:
                 self._release_storing(item)
-                self.dedupe_window.remove(item.groups)  # The IDs can be used again.
+                if item.mark_group is not None:
+                    self.dedupe_window.remove([item.mark_group])  # The IDs can be used again.
             elif type(item) is RemovalBatch:
                 self.queues.leases.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:

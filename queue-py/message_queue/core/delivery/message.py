@@ -355,10 +355,7 @@ class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
 
 
 class DedupeMarks(Struct, frozen=True, array_like=True, tag=3):
-    """The `DedupeMark` records of one batch of messages, combined into a single put.
-
-    Releases with version 1 of the peer protocol cannot decode it.
-    """
+    """The `DedupeMark` records of one batch of messages, combined into a single put."""
 
     queue: str
     marks: tuple[tuple[str, int, bool], ...]

@@ -105,14 +105,12 @@ class ProduceBatch(Struct, eq=False):
     """Consecutive produce requests for one queue, which are stored as if they were one request."""
 
     queue: str
-    combines_marks: bool = False
-    """Whether all dedupe marks are stored in one put, which every replica must be able to read."""
     requests: list[ProduceRequest] = []
     runs: list[NewRun] = []
     marks: list[tuple[int, str, bool]] = []
     """For each new dedupe ID, the index of its message within the batch, the ID, and `moved`."""
-    groups: list[MarkGroup] = []
-    """One group for all of `marks` if they are combined, and otherwise one for each."""
+    mark_group: MarkGroup | None = None
+    """The group of all `marks`, which are stored in one put. It is None if there are no marks."""
     messages: int = 0
     body_bytes: int = 0
     first_lsn: int = 0
@@ -143,9 +141,9 @@ class ProduceBatch(Struct, eq=False):
                 if mark is not None:
                     duplicates[count - offset + len(duplicates)] = mark
                     continue
-                if not (self.combines_marks and self.groups):
-                    self.groups.append(window.start_group(queue, now_ms + DEDUPE_WINDOW_MS))
-                window.add(key, self.groups[-1], count)
+                if self.mark_group is None:
+                    self.mark_group = window.start_group(queue, now_ms + DEDUPE_WINDOW_MS)
+                window.add(key, self.mark_group, count)
                 self.marks.append((count, message.dedupe_id, message.moved))
             if template is None or not have_same_meta(template, message):
                 template = message
@@ -164,29 +162,27 @@ class ProduceBatch(Struct, eq=False):
     def drafts(self) -> list[Draft]:
         """Return the drafts: first the runs of messages, then their dedupe marks."""
         drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
-        if not self.marks:
+        if self.mark_group is None:
             return drafts
-        if self.combines_marks and len(self.marks) > 1:
-            marks = [
-                (dedupe_id, self.messages - offset, moved)
-                for offset, dedupe_id, moved in self.marks
-            ]
-            combined = DedupeMarks(self.queue, tuple(marks), self.groups[0].until_ms)
-            return [*drafts, PutDraft(encode_meta(combined), b"")]
-        for index, (offset, dedupe_id, moved) in enumerate(self.marks):
-            distance = self.messages + index - offset
-            meta = DedupeMark(self.queue, dedupe_id, distance, self.groups[index].until_ms, moved)
-            drafts.append(PutDraft(encode_meta(meta), b""))
-        return drafts
+        until_ms = self.mark_group.until_ms
+        marks = tuple(
+            [(dedupe_id, self.messages - offset, moved) for offset, dedupe_id, moved in self.marks]
+        )
+        meta: DedupeMark | DedupeMarks
+        if len(marks) == 1:
+            dedupe_id, distance, moved = marks[0]
+            meta = DedupeMark(self.queue, dedupe_id, distance, until_ms, moved)
+        else:
+            meta = DedupeMarks(self.queue, marks, until_ms)
+        return [*drafts, PutDraft(encode_meta(meta), b"")]
 
     def assign_lsns(self, first: int) -> int:
         """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""
         self.first_lsn = first
-        count = self.messages
-        for group in self.groups:
-            group.base_lsn, group.lsn = first, first + count
-            count += 1
-        return count
+        if self.mark_group is None:
+            return self.messages
+        self.mark_group.base_lsn, self.mark_group.lsn = first, first + self.messages
+        return self.messages + 1
 
 
 class PurgeProgress(Struct, eq=False):

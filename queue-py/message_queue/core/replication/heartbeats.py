@@ -36,10 +36,6 @@ class Heartbeats:
         self._replicas = replicas
         self._due_ms = 0
         """When the next round is due. 0 means at the next tick."""
-        self.log_end = 0
-        """The value for `Heartbeat.log_end`."""
-        self._is_rolled_back = False
-        """Whether this incarnation has withdrawn its partitions because of a rollback."""
         self.routes: dict[int, tuple[int, int]] = {}
         """The routing table, which determines where requests are forwarded.
 
@@ -98,9 +94,7 @@ class Heartbeats:
                 moving,
                 step.clock.uncapped_ms,
                 tuple([partition for partition, leader in relays if leader != node]),
-                self.log_end,
-                peer.previous_log_end,
-                step.disk,
+                disk=step.disk,
             )
             peer.record_heartbeat(step.beat, leads + candidacies, step.now_ms)
             step.send(node, heartbeat)
@@ -208,8 +202,6 @@ class Heartbeats:
         peer.knows_my_incarnation = message.peer_incarnation == config.incarnation
         if config.fresh and 0 < message.peer_incarnation < config.incarnation:
             self._record_disk_loss()
-        if peer.knows_my_incarnation and 0 < config.log_end < message.peer_log_end:
-            self._record_rollback(sender)
         if message.peer_incarnation > config.incarnation and not peer.ignores_me:
             # Incarnations derive from both the disk and the wall clock, so this happens only if the
             # disk was lost and the clock also went back.
@@ -222,7 +214,7 @@ class Heartbeats:
         step.clock.observe(message.cluster_ms)
         peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
         peer.ring = message.ring
-        peer.relays, peer.log_end, peer.disk = message.relays, message.log_end, message.disk
+        peer.relays, peer.disk = message.relays, message.disk
         self._send_ring_if_newer(sender, message.ring)
         self._record_in_place(message.leads, message.moving, message.ring)
 
@@ -235,20 +227,6 @@ class Heartbeats:
                 epoch, ring = state.current_epoch, step.placement.ring.version
                 step.persist(EpochRecord(partition, epoch, ring, True), state)
                 step.emit("disk_lost", partition, epoch)
-
-    def _record_rollback(self, peer: int) -> None:
-        """Stop counting toward majorities, because the log is shorter than a peer last saw it."""
-        if self._is_rolled_back:
-            return
-        self._is_rolled_back = True
-        detail = (
-            f"node {peer} knows a later state of this node's disk: the node does not vote until "
-            "it has copied the missing records"
-        )
-        self._step.emit("rolled_back", 0, 0, detail)
-        for replica in self._replicas.values():
-            if replica.state.status is ReplicaStatus.VOTER:
-                replica.withdraw(())
 
     def _is_participant(self, replica: Replica, epoch: int) -> bool:
         """Return whether this node is a replica of the partition, or is about to become one."""

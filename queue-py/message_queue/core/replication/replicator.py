@@ -211,15 +211,13 @@ class Replicator:
 
     # Steps
 
-    def tick(self, now_ms: int, log_end: int = 0, busy: Container[int] = ()) -> Effects:
+    def tick(self, now_ms: int, busy: Container[int] = ()) -> Effects:
         """Run all timers.
 
-        Call this about every 50 ms. Its cost does not depend on the stored data. `log_end` is
-        the current value for `Heartbeat.log_end`. `busy` holds the partitions with a long operation
-        in progress, whose planned handovers must wait.
+        Call this about every 50 ms. Its cost does not depend on the stored data. `busy` holds the
+        partitions with a long operation in progress, whose planned handovers must wait.
         """
         effects = self._begin(now_ms)
-        self._heartbeats.log_end = log_end
         self._heartbeats.tick()
         self.reachability.tick()
         self._react_to_disks()

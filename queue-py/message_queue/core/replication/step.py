@@ -75,7 +75,6 @@ class ReplicationConfig(Struct, frozen=True):
     place: Callable[[Membership], dict[int, tuple[int, ...]]] = placement
     fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
     seed: int = 0  # Seeds the election jitter and the partitions' lineages.
-    log_end: int = 0  # The `Heartbeat.log_end` of the stored log, or 0 to skip that check.
     wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
     downtime_ms: int = 0  # An estimate of how long this node was stopped.
     heartbeat_ms: int = 200
@@ -426,8 +425,6 @@ class Peer:
         """When the peer's current incarnation last sent any message, or None if it has not."""
         self.last_reply_ms: int | None = None
         """When the peer last replied to a heartbeat, which proves that both directions work."""
-        self.log_end = self.previous_log_end = 0
-        """The last `Heartbeat.log_end` of the peer's current and previous incarnations."""
         self.disk = DiskState.HEALTHY
         """The state of the peer's disk, according to its last heartbeat."""
         self.relays: tuple[int, ...] = ()
@@ -461,7 +458,6 @@ class Peer:
         self.knows_my_incarnation = False
         self.ring = 0
         self.relays = ()
-        self.previous_log_end, self.log_end = self.log_end or self.previous_log_end, 0
         self.last_seen_ms = None
 
     def record_heartbeat(self, beat: int, leases: tuple[tuple[int, int], ...], now_ms: int) -> None:

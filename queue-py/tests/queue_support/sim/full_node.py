@@ -40,7 +40,7 @@ from message_queue.storage import log as log_module
 from message_queue.storage import segments
 from message_queue.storage import store as store_module
 from message_queue.storage.data_dir import Identity, open_data_dir
-from message_queue.transport.peers import VERSIONS, Hello
+from message_queue.transport.peers import Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 from queue_support.delivery_invariants import check as check_delivery
@@ -68,14 +68,7 @@ class SimTransport:
         """The positions that this node connects to and accepts."""
         self.up: dict[int, int] = {}
         """The connection number of each established outgoing link, by position."""
-        self.oldest_version = VERSIONS[1]
         self.on_responses_lost: Callable[[int], None] = lambda _: None
-
-    def version(self, _: int) -> int:
-        return VERSIONS[1]
-
-    def all_support(self, version: int) -> bool:
-        return version <= VERSIONS[1]
 
     @property
     def connected(self) -> frozenset[int]:

@@ -1,11 +1,9 @@
-"""Tests for `status --safe_to_stop` with the responses of release 0.4.0."""
+"""Tests for `status --safe_to_stop`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from message_queue.cli.main import main
 from message_queue.vendor.nodekit.client import admin_client
@@ -14,25 +12,37 @@ ADDRESSES = [f"127.0.0.1:{port}" for port in (8000, 8001, 8002)]
 URLS = [f"http://{address}" for address in ADDRESSES]
 
 
-@pytest.mark.parametrize(
-    ("node", "remaining", "exit_code"), [("node0", 0, 0), ("node0", 5, 1), ("node2", 5, 0)]
-)
-def test_repairing_node_counts_toward_no_quorum(
-    monkeypatch: pytest.MonkeyPatch, node: str, remaining: int, exit_code: int
-) -> None:
+def check_node(monkeypatch: pytest.MonkeyPatch, node: str, **fields: object) -> Result:
+    """Run the command against three ready nodes whose statuses also have `fields`."""
+    status = {"ready": True, "disk": "ok", **fields}
     rows = [
-        {"id": f"node{n}", "url": url, "status": {"position": n, "ready": True, "disk": "ok"}}
+        {"id": f"node{n}", "url": url, "status": {"position": n, **status}}
         for n, url in enumerate(URLS)
     ]
     members = [{"addr": address, "position": n} for n, address in enumerate(ADDRESSES)]
 
-    async def request(urls: Sequence[str], _method: str, path: str, **_: object) -> object:
+    async def request(_urls: object, _method: str, path: str, **_: object) -> object:
         return {
             "/nodes": {"nodes": rows},
             "/ring": {"change": None, "nodes": members, "partitions": []},
-            "/metrics": {"partitions_repairing": remaining if urls[0] == URLS[2] else 0},
         }[path]
 
     monkeypatch.setattr(admin_client, "request", request)
     arguments = ["status", f"--url={URLS[0]}", f"--safe_to_stop={node}"]
-    assert CliRunner().invoke(main, arguments, catch_exceptions=False).exit_code == exit_code
+    return CliRunner().invoke(main, arguments, catch_exceptions=False)
+
+
+@pytest.mark.parametrize(
+    ("node", "lagging", "exit_code"), [("node0", [], 0), ("node0", [2], 1), ("node2", [2], 0)]
+)
+def test_lagging_node_counts_toward_no_quorum(
+    monkeypatch: pytest.MonkeyPatch, node: str, lagging: list[int], exit_code: int
+) -> None:
+    result = check_node(monkeypatch, node, lagging=lagging, directory={"state": "serving"})
+    assert result.exit_code == exit_code
+
+
+def test_outdated_nodes_are_an_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = check_node(monkeypatch, "node0")
+    assert result.exit_code == 1
+    assert "0.4.0 or earlier" in result.output

@@ -194,11 +194,11 @@ def test_combined_produces_each_get_their_own_ids() -> None:
         messages = tuple(NewMessage(b"1", dedupe_id=dedupe_id) for dedupe_id in dedupe_ids)
         assert machine.produce(token, Produce("q", messages, batch=True), 0, 0) is None
     drafts, batched = machine.take_batch(1 << 20)
-    assert len(drafts) == 1 + 5, "expected one run and five dedupe marks"
+    assert len(drafts) == 2, "expected one run, and one put with all dedupe marks"
     machine.on_proposed(batched, 1, 0)
-    machine.on_committed(9, 0)
-    assert not machine.finished, "the last dedupe mark has not committed yet"
-    machine.on_committed(10, 0)
+    machine.on_committed(5, 0)
+    assert not machine.finished, "the dedupe marks have not committed yet"
+    machine.on_committed(6, 0)
     a, b, c, d, e = (message_id(1, pack_lsn(1, seq)) for seq in range(1, 6))
     bodies = {
         token: msgspec.json.decode(render(result).body)

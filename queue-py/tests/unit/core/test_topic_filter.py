@@ -165,19 +165,6 @@ def test_number_of_constants_does_not_count_toward_the_budget() -> None:
 
 
 @pytest.mark.parametrize(
-    ("document", "is_new"),
-    [
-        ({"h": ["a", {"anything-but": {"prefix": "a"}}], "$body": "a"}, False),
-        ({"h": ["a", {"cidr": "::/0"}]}, True),
-        ({"$or": [{"h": {"anything-but": {"wildcard": "a"}}}]}, True),
-        (body_filter({}), True),
-    ],
-)
-def test_filter_reports_whether_older_nodes_can_parse_it(document: object, is_new: bool) -> None:
-    assert parse_filter(document).needs_version_3 is is_new
-
-
-@pytest.mark.parametrize(
     "document",
     [
         [],

@@ -112,7 +112,6 @@ class FakeTransport:
     """A peer transport that sends nothing."""
 
     batching = staticmethod(nullcontext)
-    oldest_version = 2
 
 
 @pytest_asyncio.fixture

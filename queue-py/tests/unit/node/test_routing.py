@@ -89,9 +89,6 @@ class FakeCluster:
     def leader(self, _: int) -> int | None:
         return self.owner
 
-    def protocol_version(self, _: int) -> int:
-        return 2
-
     def find_relay(self, _: int) -> int | None:
         return None
 

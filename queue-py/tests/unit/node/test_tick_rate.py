@@ -29,7 +29,7 @@ class FakeCore:
         self.ticks = 0
         self.reachability = SimpleNamespace(silent=frozenset())
 
-    def tick(self, _now_ms: int, _log_end: int, _busy: object) -> Effects:
+    def tick(self, _now_ms: int, _busy: object) -> Effects:
         self.ticks += 1
         self.ticked.set()
         return Effects()
