@@ -26,6 +26,7 @@ from zlib import crc32
 
 import msgspec
 
+from message_queue.storage import legacy
 from message_queue.storage.segments import SegmentEnd, list_segments, read_readable_parts
 from message_queue.vendor.nodekit.formats import checked_json
 from message_queue.vendor.nodekit.system import files
@@ -36,7 +37,6 @@ LIST_FILE: Final = "segments.json"
 END_FILE: Final = "end"
 SYNC_INTERVAL_S: Final = 1.0
 _END: Final = struct.Struct("<QQI")  # A `SegmentEnd`. The CRC-32 of these fields follows.
-_END_WITHOUT_CRC: Final = struct.Struct("<QQ")  # The earlier format.
 _OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0)
 
 
@@ -102,7 +102,7 @@ def _add_checksum(fields: bytes) -> bytes:
 
 def _decode_end(content: bytes) -> tuple[int, ...]:
     """Return the fields of an `end` file, or none if it is invalid."""
-    for layout in (_END, _END_WITHOUT_CRC):
+    for layout in (_END, legacy.END_WITHOUT_CRC):
         if len(content) > layout.size and content == _add_checksum(content[: layout.size]):
             return layout.unpack_from(content)
     return ()

@@ -42,7 +42,7 @@ from message_queue.core.messages import (
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
-from message_queue.storage import extent, segments, snapshot
+from message_queue.storage import extent, legacy, segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
 from message_queue.storage.quarantine import move_to_quarantine
 from message_queue.storage.records import (
@@ -180,7 +180,7 @@ def read_log(directory: Path, min_segment: int = 0, *, salvages: bool = False) -
             recovered.has_unusable_snapshot = True
         else:
             recovered.states, recovered.index = stored_snapshot.states, stored_snapshot.index
-            recovered.clock = stored_snapshot.end.clock or ClockRecord(stored_snapshot.end.clock_ms)
+            recovered.clock = stored_snapshot.end.clock or legacy.restore_clock(stored_snapshot.end)
             recovered.from_snapshot = recovered.index.count()
             segment_ends = {
                 segment_end.segment: segment_end for segment_end in stored_snapshot.end.marks

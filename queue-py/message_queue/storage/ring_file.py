@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from message_queue.core.messages import Membership, is_valid_ring
+from message_queue.storage import legacy
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.formats import checked_json
 
@@ -25,9 +26,7 @@ def encode(ring: Membership) -> bytes:
 
 def decode(content: bytes) -> Membership:
     """Return the stored ring. Raise `msgspec.DecodeError` if the content is damaged."""
-    if content.lstrip().startswith(b"["):  # Earlier releases stored the bare ring.
-        return checked_json.decode(content, Membership)
-    return checked_json.decode(content, _Content).ring
+    return legacy.decode_bare_ring(content) or checked_json.decode(content, _Content).ring
 
 
 def read_ring(data_dir: Path) -> Membership | None:
