@@ -8,4 +8,5 @@ Start reading at `main_memory.py`, which combines these parts:
     records/     Loads, checkpoints and the transfer of keys between members.
     directory/   The lock, the epoch, the member list and the votes.
     integrity/   Diagnostics, scan and salvage.
+    legacy.py    The formats of earlier releases.
 """

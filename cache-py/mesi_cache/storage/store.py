@@ -37,7 +37,7 @@ class ValueInfo(NamedTuple):
 
     size: int
     expires_ms: int
-    last_use_us: int | None  # None if an earlier release stored or sent the value.
+    last_use_us: int | None  # None if release 0.3.0 or earlier stored the value.
 
 
 SizeChange = tuple[str, ValueInfo | None]  # None if the key has no value.

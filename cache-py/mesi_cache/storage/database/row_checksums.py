@@ -110,15 +110,6 @@ def create_tables(connection: sqlite3.Connection) -> None:
         )
 
 
-def add_checksums(connection: sqlite3.Connection) -> None:
-    """Compute the checksums of all existing rows."""
-    for table in TABLES.values():
-        connection.execute(
-            f"INSERT INTO {table.checksums} "  # noqa: S608 - constants
-            f"SELECT t.{table.key}, {table.checksum_of('t')} FROM {table.name} t"
-        )
-
-
 def maintain_checksums(connection: sqlite3.Connection) -> None:
     """Make every change through `connection` update the checksums."""
     for table in TABLES.values():

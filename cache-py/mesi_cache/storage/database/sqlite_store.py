@@ -27,6 +27,7 @@ import msgspec
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Outcome, Record
+from mesi_cache.storage import legacy
 from mesi_cache.storage.database import free_space, row_checksums
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.current_rows import TOTAL_NAME, CurrentRows, verify_total
@@ -225,7 +226,7 @@ class SqliteFile:
         writer.executemany("INSERT OR IGNORE INTO about VALUES (?, ?)", metadata.items())
         row_checksums.create_tables(writer)
         writer.execute("INSERT INTO about VALUES ('schema', ?)", (schema_checksum(writer),))
-        row_checksums.add_checksums(writer)
+        legacy.add_checksums(writer)
         writer.execute("COMMIT")
 
     def replace(self, exchange: Callable[[], T]) -> T:

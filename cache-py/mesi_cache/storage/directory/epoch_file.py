@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesi_cache.config import Config
+from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 
 log = logging.getLogger(__name__)
@@ -150,8 +151,5 @@ def _incarnation(previous: int) -> int:
 
     See `core/sequence.py` for why epochs follow the clock.
     """
-    # A small epoch is a start count from the first release, whose sequence numbers had 11 more
-    # counter bits. Scale it, so that new sequence numbers are above the old ones.
-    if previous < 1 << 24:
-        previous = (previous + 1) << 11
+    previous = legacy.convert_epoch(previous)
     return max(previous + SPARE_EPOCHS + 1, int((time.time() - YEAR_2020_S) * 10))

@@ -17,6 +17,7 @@ import msgspec
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.data_dir import Identity
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 from mesi_cache.vendor.nodekit.system.data_dir import stored_identity
@@ -190,15 +191,13 @@ def _initial_state(config: Config, me: str, known_members: set[str]) -> StoredMe
         own_address = {me: config.url}
         # The cluster ID stays empty and the version stays 0 until this node has joined.
         return StoredMembership(me, "", 0, own_address, own_address)
-    if not is_new and identity is not None and identity.cluster != fingerprint(names):
-        # The first release stored only a fingerprint of the list, and the members may have moved
-        # since. Try the names that appear in main memory.
-        names = {me, *known_members}
-        if identity.cluster != fingerprint(names):
-            raise ConfigError(
-                f"{config.data_dir} was created by the first release with a different list of "
-                "members: start it once with its original --peers"
-            )
+    if not is_new and identity is not None:
+        # The members may have moved, so also try the names that appear in main memory.
+        names = legacy.recover_member_names(
+            config.data_dir,
+            (names, {me, *known_members}),
+            lambda candidate: fingerprint(candidate) == identity.cluster,
+        )
     addresses = {name: name for name in sorted(names)} | {me: config.url}
     members = initial_members(tuple(names))
     return StoredMembership(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from mesi_cache.config import ConfigError
+from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.data_dir import Identity
 from mesi_cache.storage.directory.epoch_file import epoch_record_file
 from mesi_cache.storage.integrity.damage import DamageError
@@ -61,14 +61,6 @@ def _find_database(directory: Path, store: str | None) -> Path | None:
         started = epoch_record_file(directory).read()
     if started is not None and started.external_path:
         return directory / started.external_path
-    # Release 0.4.0 stored only a path that may be relative to the node's working directory.
     if started is not None and started.external_path is None and started.database:
-        previous = Path(started.database)
-        if not default.exists() and (previous.parent.name, previous.name) != (
-            directory.resolve().name,
-            default.name,
-        ):
-            raise ConfigError(
-                f"the last start used {previous}: pass its path as --store=sqlite:PATH"
-            )
+        legacy.require_default_database(default, Path(started.database))
     return default

@@ -11,6 +11,7 @@ import pytest
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Record
+from mesi_cache.storage import legacy
 from mesi_cache.storage.database import database_check, row_checksums
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.epoch_file import EpochRecord
@@ -119,7 +120,7 @@ def test_interrupted_migration_is_repeated(database: Path, monkeypatch: pytest.M
         raise sqlite3.OperationalError("interrupted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(row_checksums, "add_checksums", fail)
+        patch.setattr(legacy, "add_checksums", fail)
         with pytest.raises(ConfigError):
             SqliteFile(database, "me", "sqlite")
     with closing(SqliteFile(database, "me", "sqlite")) as file:
