@@ -333,7 +333,7 @@ class CacheOperations(ABC):
 
         Returns:
             The sum, or None if nothing was changed because the nodes cannot compute it. That is the
-            case if a number is not an integer in range, or if a member runs an earlier release.
+            case if a number is not an integer in range.
         """
         if type(by) is not int or abs(by) > MAX_INCREMENT:
             return None

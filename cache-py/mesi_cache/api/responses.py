@@ -177,9 +177,6 @@ def _build_write_body(key: str, operation: Operation, response: WriteResult) -> 
         raise ApiError(409, "Version mismatch", key=key, version=outcome.version)
     if outcome.status == "reused":
         raise ApiError(422, "Idempotency-Key was used for another request", key=key)
-    if outcome.status == "unsupported":
-        detail = "A member may run an earlier release: use GET /read and POST /cas"
-        raise ApiError(409, "Not supported by all members", key=key, detail=detail)
     match operation:
         case IncrExisting() if outcome.status == "absent":
             raise ApiError(404, "Key not found")

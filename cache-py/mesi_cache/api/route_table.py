@@ -133,7 +133,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             responses={
                 200: "The new value",
                 404: "The key is absent, and `create` is false",
-                409: "Not an integer, or a member's release lacks `create`",
+                409: "The value is not an integer in range",
                 **_WRITE_ERRORS,
             },
         ),

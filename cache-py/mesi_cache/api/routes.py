@@ -35,6 +35,7 @@ from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
 from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
+from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
 MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may exceed it.
@@ -331,6 +332,8 @@ class Handlers:
     def peer_name(self, request: Request) -> None:
         """Return this node's member name and store to the coordinator that is admitting it."""
         check_secret(request, self._secret)
+        if self._service.is_joining_outdated_cluster:  # That cluster must not admit this node.
+            raise ApiError(409, "Nobody there wants to join", detail=OUTDATED_PEER)
         request.respond(_encode({"name": self._service.name, "store": self._service.store}))
 
     async def peer_join(self, request: Request) -> None:

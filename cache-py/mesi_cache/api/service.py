@@ -53,6 +53,10 @@ class Service(MonitoredNode, Protocol):
     def store(self) -> str:
         """The parts of `--store` that all members must share."""
 
+    @property
+    def is_joining_outdated_cluster(self) -> bool:
+        """Whether `--join` leads to a node whose release is too old for a link."""
+
     def lookup(self, key: str) -> Found | None:
         """Return a cache hit without sending any message, or None on a miss."""
 

@@ -62,15 +62,15 @@ class CacheMembers(Adapter):
         """Return the members, including those that are handing over their keys."""
         responder = (await self.get("/status"))["id"]
         body = await self.get("/members")
-        change = body["change"] or {"joining": (), "leaving": ()}
+        change = body["change"] or {"joining": (), "leaving": (), "leaving_members": ()}
         is_listed = any(row["id"] == responder for row in body["members"])
         if not (body["version"] and (is_listed or body["change"])):
             raise NotMemberError(responder)
         states = dict.fromkeys(change["joining"], MemberState.JOINING)
         states |= dict.fromkeys(change["leaving"], MemberState.LEAVING)
-        # Release 0.4.0 reports only the URL of a member that is leaving.
+        # Until the node has switched to the new list, it reports only the URL of a joining member.
         rows = {url: {"id": None, "connected": False} for url in states}
-        rows |= {row["url"]: row for row in (*change.get("leaving_members", ()), *body["members"])}
+        rows |= {row["url"]: row for row in (*change["leaving_members"], *body["members"])}
         members = [
             _describe(url, rows[url], states.get(url, MemberState.MEMBER)) for url in sorted(rows)
         ]

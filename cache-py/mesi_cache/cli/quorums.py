@@ -1,4 +1,4 @@
-"""The cache's facts for `status --safe_to_stop`. They come from routes that 0.4.0 has too."""
+"""The cache's facts for `status --safe_to_stop`."""
 
 from __future__ import annotations
 

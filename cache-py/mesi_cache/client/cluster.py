@@ -144,7 +144,7 @@ class Cluster:
             result, _ = await self._deliver(
                 cancel_request(write_id, keys), replace(limits, timeout_s=remaining_s)
             )
-        except CacheError:  # The cluster keeps no backups, or runs an earlier release.
+        except CacheError:  # The cluster keeps no backups.
             return rows
         # The wall clock also advances while the machine is suspended.
         if len(result.results) != len(keys) or abs(time.time() - sent_at) > CANCEL_WINDOW_S:

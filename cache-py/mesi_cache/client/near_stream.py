@@ -36,7 +36,6 @@ MAX_NODE_FRAME_BYTES = 64 << 20
 
 _UPGRADE_HEADERS = encode_headers({"Connection": "Upgrade", "Upgrade": PROTOCOL})
 _STATUS_HINTS = {
-    "404": "the node runs an earlier release",
     "426": "a proxy does not pass the Upgrade header on",
     "429": "the node has too many clients, or clients at this address have delayed its writes",
 }

@@ -30,7 +30,6 @@ NOT_FOUND = "Key not found"
 RESPONSE_FULL = "Answer is full"
 CANNOT_READ = "Value cannot be read"
 KEY_REUSED = "Idempotency-Key was used for another request"
-UNSUPPORTED = "Not supported by all members"
 APPLIED = "applied"  # The `status` of a write that was applied before it could be canceled.
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
@@ -129,8 +128,6 @@ def parse_response(request: Request, response: Response) -> Row:
         return row
     if (status == 409 and row.key) or row.error in (NOT_FOUND, KEY_REUSED):
         return row
-    if status == 400 and row.field == "create":  # The node runs a release that lacks this field.
-        return Row(error=UNSUPPORTED)
     message = ": ".join(filter(None, (row.error, row.field, row.detail)))
     if status == 400:
         raise ValueError(message or f"{response.url} returned HTTP {status}")
@@ -145,8 +142,7 @@ def parse_response(request: Request, response: Response) -> Row:
         raise WrongService(f"{response.url} returned HTTP {status}, but not as a cache node would")
     if status == 501:
         raise ListingUnsupportedError(message)
-    hint = ": the node may run a release that lacks this operation" if status == 404 else ""
-    raise CacheError(f"{message}{hint}")
+    raise CacheError(message)
 
 
 def to_read_response(row: Row) -> Found | Missing | Unavailable:
@@ -167,11 +163,11 @@ def to_write_response(operation: Operation, row: Row) -> WriteResult | Unavailab
         return WriteResult(Outcome("reused", 0))
     if isinstance(operation, Delete):
         return WriteResult(Outcome("done" if row.deleted or row.status == APPLIED else "absent", 0))
-    if row.error == UNSUPPORTED:
-        return WriteResult(Outcome("unsupported", 0))
     if isinstance(operation, IncrExisting) and row.error == NOT_FOUND:
         return WriteResult(Outcome("absent", 0))
     if isinstance(operation, Incr | IncrExisting):
+        # A starting node of release 0.5.0 may reject an `IncrExisting` with another 409. That too
+        # has no effect, and makes the caller use compare-and-set.
         value = bytes(row.value) or None
         return WriteResult(Outcome("not_integer" if row.error else "done", row.version, value))
     return WriteResult(Outcome("mismatch" if row.error else "done", row.version))

@@ -30,12 +30,12 @@ _DISCOVERY_LIMITS = Limits(timeout_s=2.0, retry_s=0.0)
 
 
 class _Member(msgspec.Struct):
-    """An entry of `GET /members`. Earlier releases omit `name` and `serving`."""
+    """An entry of `GET /members`."""
 
     url: str
-    id: str | None = None
-    name: str = ""
-    serving: bool = True
+    id: str | None
+    name: str
+    serving: bool
 
 
 class _MemberList(msgspec.Struct):
@@ -115,7 +115,7 @@ class HomeRouter:
         except (NodeError, msgspec.MsgspecError, UnicodeError) as error:
             log.debug("cannot fetch the member list: %s", error)
             return
-        names = sorted(member.name or member.url for member in members if member.serving)
+        names = sorted(member.name for member in members if member.serving)
         if names and (self._placement is None or self._placement.members != names):
             self._placement = Placement(names)
         self._urls = urls
@@ -134,19 +134,19 @@ class HomeRouter:
         if nodes.is_direct or any(_normalize(member.url) in configured for member in members):
             nodes.is_direct = True
             urls = {
-                member.name or member.url: configured.get(_normalize(member.url), member.url)
+                member.name: configured.get(_normalize(member.url), member.url)
                 for member in members
             }
             nodes.update(urls.values(), is_complete=True)
             return urls
-        if {member.name or member.url for member in members} == self._urls.keys():
+        if {member.name for member in members} == self._urls.keys():
             return self._urls
         urls_by_id = {}
         for url in self._group.settings.urls if len(configured) > 1 else ():
             response = await self._get("/status", url)
             urls_by_id[str(response.fields().get("id"))] = response.url
         return {
-            member.name or member.url: urls_by_id[member.id]
+            member.name: urls_by_id[member.id]
             for member in members
             if member.id is not None and member.id in urls_by_id
         }

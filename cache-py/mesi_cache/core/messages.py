@@ -55,7 +55,7 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     floor: int  # The sender is no longer waiting for any operation below this ID.
     operation: Operation
     idempotency_key: IdempotencyKey | None = None
-    write_id: WriteId | None = None  # Earlier releases ignore this field.
+    write_id: WriteId | None = None
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -142,7 +142,7 @@ class OwnerWrite(msgspec.Struct, frozen=True, array_like=True, tag="Backup"):
     version: int
     expires_ms: int
     outcome: Outcome
-    write_id: WriteId | None = None  # Earlier releases ignore this field.
+    write_id: WriteId | None = None
 
 
 class OwnerWriteAck(msgspec.Struct, frozen=True, array_like=True, tag="BackupAck"):
@@ -214,7 +214,7 @@ class OutcomesRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeHea
     """New home to old home: request a page of the recorded outcomes of operations."""
 
     version: int  # In all handover messages, this is the version of the member list.
-    outcomes_after: OutcomeCursor | None = None  # None requests all outcomes in one response.
+    outcomes_after: OutcomeCursor
 
 
 class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
@@ -226,8 +226,8 @@ class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head")
     version: int
     applied: AppliedRows
     idempotency_rows: IdempotencyRows
-    after: OutcomeCursor | None = None  # Copied from the request. Earlier releases omit it.
-    next_cursor: OutcomeCursor | None = None  # None after the last page.
+    after: OutcomeCursor  # Copied from the request.
+    next_cursor: OutcomeCursor | None  # None after the last page.
 
 
 class RecordRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeOne"):
@@ -259,7 +259,7 @@ class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     after: str
     rows: bytes
     next_cursor: str | None  # None after the last page.
-    last_uses: dict[str, int] = {}  # By key. Earlier releases omit and ignore this field.
+    last_uses: dict[str, int] = {}  # By key.
 
 
 class Replicate(ReplicationMessage, frozen=True):

@@ -3,8 +3,6 @@
 Both a membership change and the copy of keys to a learner start with this transfer. The sender
 takes a snapshot of its rows, because its tables change between two requests. Outcomes that are
 recorded later either do not concern the receiver, or reach it with their writes.
-
-An earlier release sends no cursor and accepts only one response, which must hold all rows.
 """
 
 from collections.abc import Callable
@@ -38,7 +36,7 @@ class OutcomePage(NamedTuple):
 
     applied: AppliedRows
     idempotency_rows: IdempotencyRows
-    after: OutcomeCursor | None
+    after: OutcomeCursor
     next_cursor: OutcomeCursor | None
 
 
@@ -54,13 +52,11 @@ class OutcomeTransfers:
     def read_page(
         self,
         receiver: str,
-        after: OutcomeCursor | None,
+        after: OutcomeCursor,
         epoch: int,
         export: Callable[[], OutcomeRows],
     ) -> OutcomePage:
         """Return the page that `receiver` has requested. `export` returns the current rows."""
-        if after is None:
-            return OutcomePage(*export(), None, None)
         snapshot = self._snapshots.get(receiver)
         if snapshot is None or snapshot[0] != epoch:
             snapshot = epoch, export()
@@ -84,10 +80,10 @@ class OutcomeTransfers:
         return self._cursors.get(sender, FIRST_CURSOR)
 
     def accept_page(
-        self, sender: str, after: OutcomeCursor | None, next_cursor: OutcomeCursor | None
+        self, sender: str, after: OutcomeCursor, next_cursor: OutcomeCursor | None
     ) -> bool:
         """Advance the cursor of `sender`. Return False if the page is not the next one."""
-        if after is not None and after != self.cursor(sender):
+        if after != self.cursor(sender):
             return False
         if next_cursor is not None:
             self._cursors[sender] = next_cursor

@@ -76,10 +76,7 @@ class Incr(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class IncrExisting(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Add to an integer value. An absent key stays absent.
-
-    This is not a field of `Incr`, because an earlier release would ignore it and create the key.
-    """
+    """Add to an integer value. An absent key stays absent."""
 
     by: int
 
@@ -129,10 +126,7 @@ class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 # "taken" is the result of a Claim on an existing key. "reused" and "full" are rejections.
-# "unsupported" means that a member runs a release that lacks the operation. It is never recorded.
-Status = Literal[
-    "done", "mismatch", "absent", "not_integer", "taken", "reused", "full", "unsupported"
-]
+Status = Literal["done", "mismatch", "absent", "not_integer", "taken", "reused", "full"]
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):

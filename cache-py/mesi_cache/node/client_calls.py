@@ -16,9 +16,7 @@ from mesi_cache.core.records import (
     Claim,
     Delete,
     IdempotencyKey,
-    IncrExisting,
     Operation,
-    Outcome,
     WriteId,
 )
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
@@ -37,7 +35,6 @@ CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
 CLAIM_TTL_MS = 3_600_000  # Idempotency keys are retained for one hour.
 HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
 _TOO_MANY_KEYS = Unavailable(True, "The key's home has too many Idempotency-Keys")
-_UNSUPPORTED = WriteResult(Outcome("unsupported", 0))
 
 # A key, its operation (None for a read), and the operation's idempotency key and write ID.
 _Call = tuple[str, Operation | None, IdempotencyKey | None, WriteId | None]
@@ -53,7 +50,6 @@ class ClientCalls:
         metrics: Receives the latencies.
         conflicts: No call is served while this is not empty.
         non_member_reason: Returns why this node is not a member, or None if it is one.
-        supports_incr_existing: Returns whether all members can apply an `IncrExisting`.
     """
 
     def __init__(
@@ -64,7 +60,6 @@ class ClientCalls:
         metrics: Metrics,
         conflicts: Conflicts,
         non_member_reason: Callable[[], str | None],
-        supports_incr_existing: Callable[[], bool],
     ) -> None:
         self.machine = machine
         self.conflicts = conflicts
@@ -75,7 +70,6 @@ class ClientCalls:
         self._memory = memory
         self._metrics = metrics
         self._non_member_reason = non_member_reason
-        self._supports_incr_existing = supports_incr_existing
 
     def lookup(self, key: str) -> Found | None:
         """Return a cache hit for `key`, or None if the read must go through `begin`."""
@@ -111,9 +105,6 @@ class ClientCalls:
         )
         if reason:
             listener.set_result(Unavailable(True, reason))
-            return
-        if self._is_unsupported(operation):
-            listener.set_result(_UNSUPPORTED)
             return
         executor.calls[self._cache.submit(step, key, operation, None, write_id)] = listener
         executor.execute(step)
@@ -157,8 +148,6 @@ class ClientCalls:
         The claim ensures that the idempotency key identifies only one write. The cache key's home
         ensures that this write is applied only once.
         """
-        if self._is_unsupported(operation):
-            return _UNSUPPORTED
         claim = Claim(idempotency_key.fingerprint.encode(), CLAIM_TTL_MS)
         response = await self._submit(CLAIM_PREFIX + idempotency_key.name, claim, None)
         if isinstance(response, Unavailable) and DISK_FULL in response.reason:
@@ -206,7 +195,6 @@ class ClientCalls:
     ) -> list[WriteResult | Unavailable] | None:
         """Cancel the write of each key unless it was applied. Return None without backups."""
         replication = self.machine.replication
-        # Only a view proves that no member runs a release that ignores write IDs.
         if not replication.view.number:
             starting = Unavailable(True, "Looking for the other members")
             return [starting for _ in keys] if replication.may_have_missed_views else None
@@ -256,9 +244,6 @@ class ClientCalls:
         That may never happen, so the caller must use a timeout and cancel the future.
         """
         return self._executor.watchers.add(key)
-
-    def _is_unsupported(self, operation: Operation | None) -> bool:
-        return type(operation) is IncrExisting and not self._supports_incr_existing()
 
     def _rejection_reason(self, new_calls: int) -> str | None:
         """Return why this node cannot accept that many further calls, or None if it can."""

@@ -164,7 +164,7 @@ class ClusterView:
     def _build_nodes_event(self) -> dict[str, object]:
         """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
         peers = self._require_peers()
-        for member in peers.watchable:
+        for member in sorted(peers.connected):
             peers.send(member, Watch())
         for member in [member for member in self._peer_stats if member not in peers.connected]:
             del self._peer_stats[member]
@@ -235,7 +235,7 @@ class ClusterView:
         peers, names = self._require_peers(), self._machine.names
         pending_replies = {}
         with ExitStack() as stack:
-            for member in peers.watchable:
+            for member in sorted(peers.connected):
                 request_id, pending_replies[member] = stack.enter_context(self._replies.expect())
                 peers.send(member, LinesRequest(search, after, request_id))
             responses = {

@@ -29,7 +29,6 @@ from mesi_cache.transport.wire import KeysRequest, KeysResponse
 
 PAGE_SIZE = 2_000
 REPLY_TIMEOUT_S = 1.5
-MIN_PROTOCOL_VERSION = 3  # The first version of the peer protocol that has `KeysRequest`.
 # The first character of a cursor selects the source of the next page.
 MEMBERS_PHASE, ORIGIN_PHASE = "m", "o"
 _KEYS_ARE_MOVING = Unavailable(True, "Keys are moving between members")
@@ -97,11 +96,8 @@ class KeyListing:
     async def _request_keys(self, member: str, request: KeysRequest) -> KeysResponse | Unavailable:
         if member == self._cluster.name:
             return await self._list_local_keys(request)
-        link = self._peers().links.outgoing.get(member)
-        if link is None:
+        if member not in self._peers().connected:
             return Unavailable(True, f"Member {member} is not connected")
-        if link.version < MIN_PROTOCOL_VERSION:
-            return Unavailable(True, f"Member {member} cannot list its keys: upgrade it")
         with self._replies.expect() as (request_id, reply):
             self._peers().send(member, replace(request, request_id=request_id))
             await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)

@@ -50,6 +50,7 @@ from mesi_cache.storage.store_factory import describe_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
+from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +61,7 @@ JOIN_RETRY_S = 0.5
 POLL_INTERVAL_S = 0.05  # While waiting for a connection.
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
+_REQUEST_ERRORS = (OSError, aiohttp.ClientError, msgspec.MsgspecError, OutdatedPeerError)
 
 
 class MembershipChanges:
@@ -148,6 +150,11 @@ class MembershipChanges:
             failure = self._join_failure and f": {self._join_failure}"
             return f"Waiting to join through {', '.join(self._config.join)}{failure}"
         return "This node has left the cluster"
+
+    @property
+    def is_joining_outdated_cluster(self) -> bool:
+        """Whether `--join` leads to a node whose release is too old for a link."""
+        return not self._cluster and self._join_failure == OUTDATED_PEER
 
     def on_up(self, hello: PeerHello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
@@ -508,13 +515,12 @@ class MembershipChanges:
             return await self._amend_change(names, url)
         if not {*names} <= {*membership.members.names}:  # A member is already leaving.
             names = []
-        has_join_backups = False
         if not names and kind == "leave":
             return 404, {"error": "No such member", **addr_field}
         if kind == "join":
             try:
-                candidate = await self._fetch_candidate(url)
-            except (OSError, TimeoutError, aiohttp.ClientError, msgspec.MsgspecError) as e:
+                candidate = await self._fetch_identity(url)
+            except _REQUEST_ERRORS as e:
                 return HTTP_CONFLICT, {
                     "error": "Nobody there wants to join",
                     "detail": str(e),
@@ -530,19 +536,13 @@ class MembershipChanges:
                     "detail": detail,
                     **addr_field,
                 }
-            if candidate.store not in ("", store := describe_store(self._config)):
+            if candidate.store != (store := describe_store(self._config)):
                 return HTTP_CONFLICT, {
                     "error": "The node uses another store",
                     "detail": f"Its --store is {candidate.store}, but the cluster's is {store}",
                     **addr_field,
                 }
             names = [candidate.name]
-            # With an origin, an old home's write-backs would compete with those of the new home.
-            has_join_backups = (
-                bool(candidate.store)
-                and not self._config.has_origin
-                and {*membership.members.names} <= {self._me, *self._require_peers().amending}
-            )
         absent = [
             name for name in self._find_absent(membership.members) if not (lost and name in names)
         ]
@@ -559,6 +559,8 @@ class MembershipChanges:
         if self._adopting is not None or self._machine.replication.successor is not None:
             result: ChangeResult = "busy"
         elif kind == "join":
+            # With an origin, an old home's write-backs would compete with those of the new home.
+            has_join_backups = not self._config.has_origin
             result = membership.join(step, names[0], url, has_join_backups=has_join_backups)
         else:
             result = membership.leave(step, *names, lost=lost)
@@ -594,13 +596,6 @@ class MembershipChanges:
         if absent := [name for name in self._find_absent(members) if name not in lost]:
             return self._reject_for_absence(absent)
         others = {*members.participants} - {*lost, self._me}
-        if not others <= {*self._require_peers().amending}:
-            return HTTP_CONFLICT, {
-                "error": "Another change is in progress",
-                "detail": "Upgrade the remaining members, because release 0.4.0 cannot remove a "
-                "member during a change",
-                "addr": url,
-            }
         # A member that skipped the current list would keep its backups, which may be stale.
         if self._adopting or any(
             self._list_versions.get(name) != members.version for name in others
@@ -635,11 +630,19 @@ class MembershipChanges:
         latest = self._adopting or self._machine.membership.members
         return replication.view.successor == successor or latest.names == successor.names
 
-    async def _fetch_candidate(self, url: str) -> _NameResponse:
-        """Request the member name and the store of the node at `url`."""
+    async def _fetch_identity(self, url: str) -> _NameResponse:
+        """Request the member name and the store of the node at `url`.
+
+        Raises:
+            OutdatedPeerError: The node's release is too old. A join would begin and never complete,
+                because the two nodes cannot open a link.
+        """
         async with self._session() as session, session.get(f"{url}{PEER_NAME}") as response:
             response.raise_for_status()
-            return msgspec.json.decode(await response.read(), type=_NameResponse)
+            identity = msgspec.json.decode(await response.read(), type=_NameResponse)
+        if not identity.store:
+            raise OutdatedPeerError
+        return identity
 
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
@@ -647,13 +650,14 @@ class MembershipChanges:
             async with self._session() as session:
                 for url in self._config.join:
                     try:
+                        await self._fetch_identity(url)
                         body = {"addr": self._config.url}
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
                             text = await response.text(errors="replace")
                             failure = f"{response.status} {text[:300]}"
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
-                    except (aiohttp.ClientError, OSError, TimeoutError) as e:
+                    except _REQUEST_ERRORS as e:
                         failure = str(e) or type(e).__name__
                     if failure != self._join_failure:
                         self._join_failure = failure

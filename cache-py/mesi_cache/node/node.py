@@ -118,7 +118,6 @@ class NodeDriver(ClientCalls):
             node_metrics,
             conflicts,
             self.membership.rejection_reason,
-            lambda: self._require_peers().supports_incr_existing,
         )
         self._config = config
         self._events = events
@@ -154,7 +153,7 @@ class NodeDriver(ClientCalls):
         self._dispatcher = PeerDispatcher(
             machine,
             self.membership,
-            self._guard.legacy_starts,
+            self._guard.start_records,
             self._diagnostics,
             self._cluster_view,
             self._key_listing,
@@ -259,6 +258,11 @@ class NodeDriver(ClientCalls):
         """The parts of `--store` that all members must share."""
         return describe_store(self._config)
 
+    @property
+    def is_joining_outdated_cluster(self) -> bool:
+        """Whether `--join` leads to a node whose release is too old for a link."""
+        return self.membership.is_joining_outdated_cluster
+
     def members(self) -> MembersResponse:
         """Return the body of `GET /members`."""
         return self.membership.describe()
@@ -348,11 +352,7 @@ class NodeDriver(ClientCalls):
         self._executor.run(self._greet, hello)
 
     def _greet(self, step: Step, hello: PeerHello) -> None:
-        replication = self.machine.replication
-        if hello.name in self._require_peers().replicating:
-            replication.greet(step, hello.name)
-        else:
-            replication.may_have_missed_views = False  # A view would need this earlier release.
+        self.machine.replication.greet(step, hello.name)
         self.machine.set_link_error(step, hello.name, "")
         self.machine.receive(step, hello.name, hello.epoch, Hello())
 

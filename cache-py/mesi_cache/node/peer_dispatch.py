@@ -9,7 +9,7 @@ from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.diagnostics import Diagnostics
 from mesi_cache.node.key_listing import KeyListing
-from mesi_cache.node.lifecycle.legacy_starts import LegacyStarts
+from mesi_cache.node.lifecycle.start_records import StartRecords
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.transport.peers import PeerHello
 from mesi_cache.transport.wire import (
@@ -25,7 +25,6 @@ from mesi_cache.transport.wire import (
     MembershipRequest,
     MembershipResponse,
     NewEpoch,
-    StartAnnouncement,
     StartRecord,
     VerifyRequest,
     VerifyResponse,
@@ -41,7 +40,7 @@ class PeerDispatcher:
         self,
         machine: Machine,
         membership: MembershipChanges,
-        legacy_starts: LegacyStarts,
+        start_records: StartRecords,
         diagnostics: Diagnostics,
         cluster_view: ClusterView,
         key_listing: KeyListing,
@@ -49,7 +48,7 @@ class PeerDispatcher:
     ) -> None:
         self._machine = machine
         self._membership = membership
-        self._legacy_starts = legacy_starts
+        self._start_records = start_records
         self._diagnostics = diagnostics
         self._cluster_view = cluster_view
         self._key_listing = key_listing
@@ -61,9 +60,7 @@ class PeerDispatcher:
             case NewEpoch(epoch):
                 hello.epoch = epoch
             case StartRecord():
-                self._legacy_starts.on_record(hello.name, message)
-            case StartAnnouncement():
-                self._legacy_starts.on_announcement(hello.name, message)
+                self._start_records.on_record(hello.name, message)
             case MembershipRequest():
                 self._membership.on_request(hello.name, message)
             case MembershipResponse():

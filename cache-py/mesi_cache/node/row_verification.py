@@ -56,8 +56,6 @@ class RowVerification:
     async def _verify_member(self, name: str) -> bool:
         if name == self._me:
             return await self._verify_locally()
-        if name not in self._peers().verifying:
-            return True  # The member runs an earlier release, whose rows have no checksums.
         with self._replies.expect() as (request_id, reply):
             self._peers().send(name, VerifyRequest(request_id))
             await asyncio.wait((reply,), timeout=TIMEOUT_S)

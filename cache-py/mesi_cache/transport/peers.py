@@ -15,15 +15,15 @@ from typing import Protocol
 
 import msgspec
 
-from mesi_cache.core.messages import GetM, Relay
-from mesi_cache.core.records import IncrExisting
+from mesi_cache.core.messages import Relay
 from mesi_cache.core.replication.messages import ReplicationMessage
-from mesi_cache.transport.wire import NewEpoch, StartAnnouncement, StartRecord, WireMessage
+from mesi_cache.transport.wire import NewEpoch, StartRecord, WireMessage
 from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
+from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER
 
 LINK_SERVICE = "mesi-cache"
 LINK_PATH = "/peer/link"
@@ -34,13 +34,8 @@ REJECT_DUPLICATE = "is another process, at"
 REJECT_CLOCK_BEHIND = (
     "has a new data directory and a clock that is behind: set the clock, and restart it"
 )
-PROTOCOL_VERSIONS = (1, 6)  # Versions of the peer protocol that this node supports.
-MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
-MIN_INCR_EXISTING_VERSION = 4  # The first version that has the operation `IncrExisting`.
-MIN_VERIFY_VERSION = 5  # The first version that has `VerifyRequest`.
-MIN_AMENDMENT_VERSION = 6  # The first version that has all fields of `Members`.
-MIN_REPLICATION_VERSION = 3  # The first version that has the following messages.
-_REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord, StartAnnouncement)
+PROTOCOL_VERSIONS = (6, 6)  # The oldest and the newest supported version of the peer protocol.
+_REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord)  # They have their own metric.
 _TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
 
 PeerLink = Link[str, "PeerHello", WireMessage]
@@ -60,7 +55,7 @@ class PeerHello(msgspec.Struct):
     # In a response: the sender knows an earlier epoch of the receiver.
     knows_receiver: bool = msgspec.field(name="known", default=False)
     hosted_by: str = ""  # For a stand-in, the URL of the member whose process it runs in.
-    store: str = ""  # The kind of `--store`. Release 0.4.0 and earlier omit it.
+    store: str = ""  # The kind of `--store`.
 
 
 class PeerListener(Protocol):
@@ -116,6 +111,8 @@ class Peers:
         self.addresses: dict[str, str] = {}
         # The reason of each member that has rejected this node's `--store`, until it connects.
         self.store_mismatches: dict[str, str] = {}
+        # The members that were found to run release 0.4.0 or earlier, until they connect.
+        self.outdated: set[str] = set()
         self.replication_messages_sent = 0
         self.connection_counts = Counter[str]()  # Outgoing connections so far, by member.
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
@@ -146,8 +143,6 @@ class Peers:
         self._hints: Sequence[str] = ()  # URLs at which to look for members that have moved.
         self._untried: set[str] = set()
         self._unreachable: dict[str, str] = {}  # Member name -> reason.
-        # The members whose latest connection had a version below `MIN_INCR_EXISTING_VERSION`.
-        self._outdated: set[str] = set()
 
     def connect(
         self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
@@ -161,7 +156,7 @@ class Peers:
         """
         self._untried |= {*addresses} - {*self.addresses}
         self._untried &= {*addresses}
-        self._outdated &= {*addresses}
+        self.outdated &= {*addresses}
         for name in {*self.store_mismatches} - {*addresses}:
             del self.store_mismatches[name]
         self.addresses, self._proxied = dict(addresses), proxied
@@ -182,13 +177,11 @@ class Peers:
 
     def send(self, name: str, message: WireMessage) -> None:
         """Send `message`, or drop it if the connection is down or congested. The core retries."""
-        if name in self._outdated and _has_incr_existing(message):
-            return  # The peer would close the connection, because it cannot decode the message.
         if not isinstance(message, _REPLICATION_MESSAGES):
             self.links.send(name, message)
             return
         link = self.links.outgoing.get(name)
-        if link is not None and link.version >= MIN_REPLICATION_VERSION and link.send(message):
+        if link is not None and link.send(message):
             self.replication_messages_sent += 1
 
     def set_epoch(self, epoch: int) -> None:
@@ -205,36 +198,6 @@ class Peers:
         """The members to which this node has an outgoing connection."""
         return frozenset(self.links.outgoing)
 
-    @property
-    def watchable(self) -> list[str]:
-        """The connected members whose protocol version supports the dashboard's messages."""
-        return self._connected_with(MIN_DASHBOARD_VERSION)
-
-    @property
-    def replicating(self) -> list[str]:
-        """The connected members whose protocol version supports backups."""
-        return self._connected_with(MIN_REPLICATION_VERSION)
-
-    @property
-    def verifying(self) -> list[str]:
-        """The connected members whose protocol version supports `VerifyRequest`."""
-        return self._connected_with(MIN_VERIFY_VERSION)
-
-    @property
-    def amending(self) -> list[str]:
-        """The connected members whose protocol version supports amendments and join backups."""
-        return self._connected_with(MIN_AMENDMENT_VERSION)
-
-    @property
-    def legacy(self) -> list[str]:
-        """The connected members that send no reports about their data directories."""
-        return [name for name, link in self.links.outgoing.items() if link.directory is None]
-
-    @property
-    def supports_incr_existing(self) -> bool:
-        """Whether all members have been dialed, and none has a version without `IncrExisting`."""
-        return not (self._untried or self._outdated)
-
     def urls_by_process(self) -> list[list[str]]:
         """Return the URLs of this member and the connected ones, in one list for each process."""
         processes: dict[str, list[str]] = {}
@@ -246,9 +209,6 @@ class Peers:
     def stopped(self) -> list[str]:
         """The members to which a connection fails with an error, as opposed to timing out."""
         return [name for name, reason in self._unreachable.items() if reason != _TIMED_OUT]
-
-    def _connected_with(self, version: int) -> list[str]:
-        return [name for name, link in self.links.outgoing.items() if link.version >= version]
 
     @property
     def has_tried_all(self) -> bool:
@@ -269,7 +229,7 @@ class Peers:
         if hello.cluster and hello.cluster != self.me.cluster:
             self._listener.on_cluster_mismatch(hello.name)
             return f"{hello.url} {REJECT_OTHER_CLUSTER} ({self.me.url})"
-        if hello.store not in ("", self.me.store):
+        if hello.store != self.me.store:
             return (
                 f"{hello.node_id} uses {hello.store}, but {self.me.node_id} uses {self.me.store}: "
                 f"{REJECT_OTHER_STORE}"
@@ -304,10 +264,7 @@ class Peers:
     def _on_up(self, link: PeerLink) -> None:
         name = link.key
         self.store_mismatches.pop(name, None)
-        if link.version < MIN_INCR_EXISTING_VERSION:
-            self._outdated.add(name)
-        else:
-            self._outdated.discard(name)
+        self.outdated.discard(name)
         if not link.is_outgoing:
             # An incoming connection shows that the peer is running.
             if self._unreachable.pop(name, None) is not None:
@@ -316,9 +273,8 @@ class Peers:
         self._mark_tried(name)
         self._unreachable.pop(name, None)
         self.connection_counts[name] += 1
-        if link.version >= MIN_REPLICATION_VERSION:
-            # The epoch may have changed while the handshake was in progress.
-            link.send(NewEpoch(self.me.epoch))
+        # The epoch may have changed while the handshake was in progress.
+        link.send(NewEpoch(self.me.epoch))
         self._listener.on_up(link.hello)
 
     def _on_down(self, link: PeerLink) -> None:
@@ -339,6 +295,8 @@ class Peers:
             self._listener.on_cluster_mismatch(name)
 
     def _on_connect_failed(self, name: str, reason: str) -> None:
+        if reason == OUTDATED_PEER:
+            self.outdated.add(name)
         self._mark_tried(name)
         if self._unreachable.get(name) != reason:
             self._unreachable[name] = reason
@@ -349,9 +307,3 @@ class Peers:
         self._untried.discard(name)
         if not self._untried:
             self.all_dialed.set()
-
-
-def _has_incr_existing(message: WireMessage) -> bool:
-    if isinstance(message, Relay):
-        return _has_incr_existing(message.message)
-    return isinstance(message, GetM) and isinstance(message.operation, IncrExisting)

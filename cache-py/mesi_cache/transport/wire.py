@@ -100,10 +100,9 @@ class NodeStats(msgspec.Struct, frozen=True):
     hit_ms: Percentiles | None
     miss_ms: Percentiles | None
     write_ms: Percentiles | None
-    # Earlier releases omit and ignore the remaining fields.
-    near_clients: int = 0
-    near_copies: int = 0
-    near_hits: int = 0
+    near_clients: int
+    near_copies: int
+    near_hits: int
 
 
 class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
@@ -172,12 +171,6 @@ class StartRecord(msgspec.Struct, frozen=True, array_like=True, tag=True):
     incarnation: int
 
 
-class StartAnnouncement(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A request to record the incarnation number of the sender's process."""
-
-    incarnation: int
-
-
 WireMessage = (
     Message
     | EntryRequest
@@ -196,5 +189,4 @@ WireMessage = (
     | DeleteRequest
     | DeleteResponse
     | StartRecord
-    | StartAnnouncement
 )

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from cache_support.disk_faults import KEYS, Dataset, flip_bit_in, readiness
 from cache_support.mistakes import CacheAdapter, find_stop_obstacles, run_doctor
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.storage.database import database_check
+from mesi_cache.storage.directory.replication_file import stored_replication_file
+from mesi_cache.vendor.nodekit.peers import connections
+from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
 from mesi_cache.vendor.nodekit.system.sqlite import IOERR_CORRUPTFS
 from testkit.file_systems import placeholder_inodes, sqlite_error
 from testkit.mistakes.runner import run_scenario, run_seed
@@ -43,6 +48,45 @@ def test_empty_majority_with_the_wrong_kind_of_store_waits(tmp_path: Path) -> No
     nodes = (0, 1)
     mistakes = (Special(nodes, "wrong kind of store"), Mount(nodes, Source.EMPTY))
     run_scenario(CacheAdapter, Scenario("three", (*mistakes, Start(nodes, 6))), tmp_path)
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_start_that_an_earlier_release_recorded_reveals_an_old_copy(
+    tmp_path: Path, is_outdated: bool
+) -> None:
+    async def script(cluster: Servers) -> None:
+        witness, member = await cluster.start(2)
+        await cluster.stop(witness, member)
+        file = stored_replication_file(witness.directory)
+        start = stored_replication_file(member.directory).read().data_since + is_outdated
+        file.write(replace(file.read(), peer_starts={cluster.url(member): start}))
+        cluster.start_all()
+        await asyncio.sleep(5)
+        status, body = await cluster.request(member, "/readyz")
+        assert status == (503 if is_outdated else 200)
+        assert ("directory is outdated" in body.get("reason", "")) == is_outdated
+
+    simulate(tmp_path, script)
+
+
+def test_empty_node_forms_no_cluster_beside_an_outdated_peer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without backups, the node would otherwise report all of its keys as absent."""
+
+    async def script(cluster: Servers) -> None:
+        _, member = await cluster.start(2)
+        (key,) = cluster.keys_at(member, 1)
+        member.erase()
+        monkeypatch.setattr(connections, "decode_first_frame", Mock(side_effect=OutdatedPeerError))
+        member.start()
+        await asyncio.sleep(5)
+        status, body = await cluster.request(member, "/readyz")
+        assert status == 503
+        assert OUTDATED_PEER in body["warnings"][-1]
+        assert (await cluster.request(member, f"/read?key={key}"))[0] == 503
+
+    simulate(tmp_path, script)
 
 
 def read_files(host: Host) -> dict[str, bytes]:

@@ -21,7 +21,6 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
     addresses: tuple[tuple[str, str], ...]  # (name, URL at the time of joining), sorted by name.
     previous: tuple[str, ...] = ()  # The former members, until the handover is complete.
     lost: tuple[str, ...] = ()  # Former members that are gone and hand over nothing.
-    # Earlier releases omit and ignore the remaining fields, so all members must support them.
     has_join_backups: bool = False  # Whether the old homes log the writes of the joining member.
     is_amendment: bool = False
 

@@ -24,6 +24,7 @@ from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import Relay, Replicate
 from mesi_cache.core.near.lender import Lender
+from mesi_cache.core.outcome_pages import OutcomeCursor
 from mesi_cache.core.replication.agreement import Agreement
 from mesi_cache.core.replication.backoff import ProposalBackoff
 from mesi_cache.core.replication.copying import KeyCopy
@@ -464,7 +465,7 @@ class Replication:
 
     def _on_copy_message(self, step: Step, source: str, message: CopyMessage) -> None:
         match message:
-            case CopyRequest(version, number, None, after):
+            case CopyRequest(version, number, None, OutcomeCursor() as after):
                 self.shipper.learners.add(source)
                 export = partial(self._directory.outcomes.export, self.keys_for(source))
                 page = self.copy.outcomes.read_page(source, after, self._incarnation, export)

@@ -62,7 +62,6 @@ class Heartbeat(ReplicationMessage, frozen=True):
     may_lack_writes: bool  # The sender may have lost acknowledged writes before it started.
     write_block_reason: str  # Why the sender cannot log more writes, or "".
     is_periodic: bool  # False if the sender has no backups and only responds to heartbeats.
-    # Earlier releases omit and ignore the remaining fields.
     lost_log_bytes: int = 0  # `DataLoss.log_bytes`, or 0 without a loss.
     disk: DiskStatus | None = None  # None until the sender has measured its disk.
     withdrawal: Withdrawal = Withdrawal.NONE  # Also `NONE` if the sender is shutting down.
@@ -126,7 +125,7 @@ class CopyRequest(ReplicationMessage, frozen=True):
 
     view_number: int
     after: str | None
-    outcomes_after: OutcomeCursor | None = None  # None requests all outcomes in one response.
+    outcomes_after: OutcomeCursor | None  # None unless outcomes are requested.
 
 
 class CopyOutcomes(ReplicationMessage, frozen=True):
@@ -135,8 +134,8 @@ class CopyOutcomes(ReplicationMessage, frozen=True):
     view_number: int
     applied: AppliedRows
     idempotency_rows: IdempotencyRows
-    after: OutcomeCursor | None = None  # Copied from the request. Earlier releases omit it.
-    next_cursor: OutcomeCursor | None = None  # None after the last page.
+    after: OutcomeCursor  # Copied from the request.
+    next_cursor: OutcomeCursor | None  # None after the last page.
 
 
 class CopyPage(ReplicationMessage, frozen=True):
@@ -146,7 +145,7 @@ class CopyPage(ReplicationMessage, frozen=True):
     after: str
     rows: bytes
     next_cursor: str | None  # None after the last page.
-    last_uses: dict[str, int] = {}  # By key. Earlier releases omit and ignore this field.
+    last_uses: dict[str, int] = {}  # By key.
 
 
 class CopyComplete(ReplicationMessage, frozen=True):

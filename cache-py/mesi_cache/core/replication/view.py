@@ -36,8 +36,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, dict=True):
             incarnation.
         successor: The next member list. A view that has one is the last view of its own list.
         tied: Members that failed in the same view, and have not run since. Each still has every
-            write to the keys that they share, so their order in `failed` may change. Earlier
-            releases omit and ignore this field.
+            write to the keys that they share, so their order in `failed` may change.
     """
 
     number: int

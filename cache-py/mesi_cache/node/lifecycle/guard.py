@@ -22,9 +22,9 @@ from mesi_cache.core.messages import MemberList
 from mesi_cache.core.near.messages import MAX_LEASE_MS
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
-from mesi_cache.node.lifecycle.legacy_starts import LegacyStarts
 from mesi_cache.node.lifecycle.proof import Holders, Proof
 from mesi_cache.node.lifecycle.repair import Repair
+from mesi_cache.node.lifecycle.start_records import StartRecords
 from mesi_cache.storage.directory.members_file import is_initial_member
 from mesi_cache.storage.log.commit_log import wait_and_clear
 from mesi_cache.storage.main_memory import MainMemory
@@ -48,7 +48,7 @@ class DirectoryGuard:
 
     Attributes:
         is_held: Whether this object has suspended the core.
-        legacy_starts: The receiver of the messages about starts.
+        start_records: The receiver of the messages about starts.
     """
 
     def __init__(
@@ -70,9 +70,7 @@ class DirectoryGuard:
         self._conflicts = conflicts
         self._tasks = BackgroundTasks("checking the data directory", driver.halt)
         self._repair = Repair(machine, memory, driver)
-        self.legacy_starts = LegacyStarts(
-            memory.replication_file, peers, self._tasks, self._on_start_record
-        )
+        self.start_records = StartRecords(memory.replication_file, peers, self._on_start_record)
         self._changed = asyncio.Event()
         self._started_ms = now_ms()
         self._was_interrupted = False  # Whether the core was running when it was last held.
@@ -130,8 +128,6 @@ class DirectoryGuard:
             return True  # It has had the proof.
         if self.find_store_mismatch():
             return False  # This node's `--store` does not show where the cluster's values are.
-        if self._peers.legacy and not peers:
-            return True  # Release 0.4.0 ranks such a member last, and sends no proof.
         return self._is_newcomer or (
             condition is not Condition.INCOMPLETE and self._proof.may_continue_empty(peers)
         )
@@ -177,12 +173,12 @@ class DirectoryGuard:
 
     def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
-        self.legacy_starts.on_up(hello.name)
+        self.start_records.on_up(hello.name)
         if hello.knows_receiver and self._memory.epoch_file.is_new:
             self._wait_for_unknown_leases()
 
     def _on_start_record(self) -> None:
-        witness = self.legacy_starts.find_witness()
+        witness = self.start_records.find_witness()
         if witness is not None and self._lifecycle.condition is Condition.INTACT:
             name = self._machine.names.get(witness, witness)
             problem = f"The data directory is outdated: {name} has seen this node with a later one"
@@ -229,9 +225,8 @@ class DirectoryGuard:
     def _release(self) -> None:
         self.is_held = False
         self._block_calls()
-        self.legacy_starts.announce(self._machine.epoch)
         step = self._driver.step()
-        self._machine.resume(step, self._peers.replicating)
+        self._machine.resume(step, sorted(self._peers.connected))
         # A peer replies with its list if this member has ignored a newer one.
         members = MemberList(self._machine.membership.members)
         step.send += [(name, members) for name in sorted(self._peers.connected)]
@@ -245,9 +240,11 @@ class DirectoryGuard:
         await self._peers.all_dialed.wait()
         with suppress(TimeoutError):  # A late record is still acted on.
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                while not self.legacy_starts.has_all_records:
+                while not self.start_records.has_all_records:
                     await wait_and_clear(self._changed, BUSY_POLL_INTERVAL_S)
         while True:
+            # A member that is too old to connect sends no report, but may have the cluster's data.
+            lifecycle.may_bootstrap = not self._peers.outdated
             self.update_condition()
             if lifecycle.state is not State.SERVING:
                 lifecycle.refresh()

@@ -14,7 +14,6 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from mesi_cache.config import Config
-from mesi_cache.core.membership.members import first_url
 from mesi_cache.core.replication.controller import Replication
 from mesi_cache.core.replication.view import MIN_MEMBERS
 from mesi_cache.storage.integrity.damage import describe_remedy
@@ -77,11 +76,7 @@ class Proof:
         own = self.own()
         witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
         home_sets = [{*each.homes} for each in (own, *witnesses) if each.homes]
-        # Until the cluster has an ID, a home may run release 0.4.0, which sends no reports. A lost
-        # disk can change a name's suffix, so a home with the same first URL may be this member.
-        if not any(peer.cluster_id for peer in peers):
-            return any(first_url(own.name) not in map(first_url, homes) for homes in home_sets)
-        # No running peer has this member's former name, so exact names are enough here.
+        # A lost disk can change this member's name, but no running peer has its former one.
         current_peers = {witness.name for witness in witnesses} - {own.name}
         return any(homes <= current_peers for homes in home_sets)
 

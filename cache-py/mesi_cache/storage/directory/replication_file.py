@@ -1,7 +1,7 @@
 """The contents of `replication.json` in the data directory.
 
 The file holds this member's views and votes (see `core/replication/`), and what it knows about the
-completeness of its data. `node/legacy_starts.py` explains the fields about incarnations.
+completeness of its data. `node/lifecycle/start_records.py` explains the fields about incarnations.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ class StoredReplication(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         views: The view and the votes of this member.
         data_since: No data in this directory is older than this epoch. It is 0 if unknown.
         announced: For each peer, the latest incarnation of this directory that was sent to it.
+            This release only reads this field and `peer_starts`.
         peer_starts: For each peer, the latest incarnation that it has announced.
         is_salvaged: Whether an operator has accepted a loss since the latest start.
         unaccepted_loss: A loss after which the node has continued without an operator, or "".

@@ -87,7 +87,7 @@ class KeyTransfer:
             if is_needed():
                 try:
                     await self._store.import_page(rows, last_uses)
-                except (ValueError, msgspec.MsgspecError) as e:  # 0.4.0 does not report its store.
+                except (ValueError, msgspec.MsgspecError) as e:
                     raise ConfigError(
                         f"cannot import another member's keys ({e}): start all members with the "
                         "same kind of --store"

@@ -49,7 +49,7 @@ def test_handover_waits_for_new_list_and_lease_expiry() -> None:
 
     def hands_over() -> bool:
         """Return whether node `a` responds to handover requests from node `b`."""
-        outcomes = _receive(net, "a", "b", OutcomesRequest(members.version)).send
+        outcomes = _receive(net, "a", "b", OutcomesRequest(members.version, FIRST_CURSOR)).send
         page = _receive(net, "a", "b", PageRequest(members.version, "")).hand_over
         assert bool(outcomes) == bool(page)
         return bool(outcomes)
@@ -90,7 +90,11 @@ def test_new_home_deduplicates_operation_of_old_home() -> None:
     outcome = Outcome("done", 4, b"7")
     operation_id, floor = 5, 4
     response = OutcomesResponse(
-        members.version, applied=(("a", floor, operation_id, outcome),), idempotency_rows=()
+        members.version,
+        applied=(("a", floor, operation_id, outcome),),
+        idempotency_rows=(),
+        after=FIRST_CURSOR,
+        next_cursor=None,
     )
     # The new home logs the old home's outcome without a record, so that it survives a restart.
     assert _receive(net, "b", "a", response).log == [

@@ -69,11 +69,6 @@ def test_key_is_fetched_once_the_outcomes_have_arrived() -> None:
     assert ("a", RecordRequest(MEMBERS.version, "k")) in step.send
 
 
-def test_earlier_release_gets_all_outcomes_in_one_response() -> None:
-    response = respond(old_home(1), OutcomesRequest(MEMBERS.version))
-    assert (response.idempotency_rows, response.next_cursor) == (tuple(ROWS), None)
-
-
 def test_retries_are_deduplicated_after_every_member_has_lost_its_disk() -> None:
     sizes = []
 
