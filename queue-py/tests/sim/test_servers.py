@@ -38,7 +38,16 @@ def test_servers_lose_nothing_under_faults(tmp_path: Path) -> None:
         total.update(run_seed(seed, tmp_path / str(seed)))
     for name in ("stream_produce_ok", "stream_ack_ok", "http_produce_ok", "http_ack_ok"):
         total.require(name, 5 * len(SEEDS))
+    for name in ("producer_produce_ok", "consumer_ack_ok", "ordered_sessions", "published"):
+        total.require(name, 10 * len(SEEDS))
+    for name in ("two_batches_in_flight", "waiting_batches", "retries_waiting", "dead_letters"):
+        total.require(name, len(SEEDS))
+    if len(SEEDS) >= 10:
+        for name in ("sessions_across_leaders", "overtaken", "producer_produce_unknown"):
+            total.require(name)
     if len(SEEDS) > 1:
+        for name in ("acked_as_a_run", "redriven"):
+            total.require(name)
         for name in ("joined", "left", "restored", "tokens_checked", "compacted_logs"):
             total.require(name)
         for name in ("started_from_snapshot", "unsynced_data_lost"):

@@ -1,4 +1,4 @@
-"""Scripted simulations of topics. `test_full_nodes.py` covers them under random faults."""
+"""Scripted simulations of topics. `test_servers.py` covers them under random faults."""
 
 from __future__ import annotations
 

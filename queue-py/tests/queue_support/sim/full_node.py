@@ -1,7 +1,8 @@
 """Complete queue nodes that run in virtual time, with only sockets and clocks simulated.
 
 Unlike the core simulations, these use the real router, forwarding, dead letter moves, pipelined
-batches and log files. `servers.py` also runs the real server and peer links, but is slower.
+batches and log files. Scripted tests use them. `servers.py` also runs the real server, peer links
+and ring changes, but is slower.
 
 A link behaves like a TCP connection: it preserves order, and frames in transit are lost when it
 breaks. A disk keeps everything that was written if its process dies, and only what was synced if
@@ -10,13 +11,11 @@ the power fails.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -28,13 +27,7 @@ from message_queue import config as configuration
 from message_queue.metrics import Metrics
 from message_queue.node import membership
 from message_queue.node import node as node_module
-from message_queue.node.bootstrap import (
-    JoinRequest,
-    RingAssignment,
-    identity,
-    initial_assignment,
-    save_ring,
-)
+from message_queue.node.bootstrap import identity, initial_assignment
 from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.storage import log as log_module
 from message_queue.storage import segments
@@ -43,17 +36,14 @@ from message_queue.storage.data_dir import Identity, open_data_dir
 from message_queue.transport.peers import Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
-from queue_support.delivery_invariants import check as check_delivery
 from queue_support.isolated_node import intact_lifecycle
-from queue_support.replication_invariants import check_leaders, check_node
+from queue_support.sim.node_invariants import CHECK_INTERVAL, check_nodes
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 
 INITIAL_NODES: Final = 3
 WALL_MS: Final = 1_700_000_000_000
 CONNECT_DELAY_S: Final = (0.01, 0.2)
-CHECK_INTERVAL: Final = 40
-"""The number of event loop iterations between checks of the invariants."""
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 
@@ -83,16 +73,6 @@ class SimTransport:
         self._cluster.send_frame(self._machine, position, [message])
         return True
 
-    def add(self, position: int, _: str) -> None:
-        if position not in self.peers and position != self._machine.position:
-            self.peers.add(position)
-            self._cluster.connect_soon(self._machine, position)
-
-    def remove(self, position: int) -> None:
-        if position in self.peers:
-            self.peers.discard(position)
-            self._cluster.disconnect(self._machine, position)
-
     def send_all(self, messages: Sequence[tuple[int, AnyMessage]]) -> None:
         frames: dict[int, list[AnyMessage]] = {}
         for position, message in messages:
@@ -105,15 +85,14 @@ class SimTransport:
 class Machine:
     """A simulated computer, whose disk outlives its processes."""
 
-    def __init__(self, cluster: SimCluster, index: int, directory: Path, *, joins: bool) -> None:
+    def __init__(self, cluster: SimCluster, index: int, directory: Path) -> None:
         self.cluster = cluster
         self.index = index
         self.addr = f"127.0.0.1:{1 + index}"
         self.directory = directory
-        self.joins = joins
         self.process: Process | None = None
         self.node: QueueNode | None = None
-        self.position = -1  # The ring position, which is -1 until the node first starts.
+        self.position = index
         self.links: SimTransport
         self._data_dir: DataDir[Identity] | None = None
 
@@ -132,23 +111,18 @@ class Machine:
         argv = [
             f"--id=n{self.index}",
             f"--addr={self.addr}",
-            f"--join={peers}" if self.joins else f"--peers={peers}",
+            f"--peers={peers}",
             f"--dataDir={self.directory}",
             "--segment_bytes=300000",
             "--memory_bytes=1000000",
         ]
         config = configuration.parse(argv, {})
         assignment = initial_assignment(config)
-        while assignment is None:
-            await asyncio.sleep(0.05)
-            assignment = await self.cluster.request_admission(self)
-        config = replace(config, position=assignment.position)
+        assert assignment is not None
         self._data_dir = open_data_dir(config.data_dir, identity(config, assignment))
-        save_ring(config.data_dir, assignment.ring)
         node = await QueueNode.open(
             config, assignment, Metrics(), EventHub(), self._data_dir, intact_lifecycle(config)
         )
-        self.position = assignment.position
         self.links = SimTransport(self.cluster, self, node.membership.urls())
         node.attach(self.links)  # type: ignore[arg-type]  # It has the methods that a node uses.
         node.start()
@@ -192,7 +166,6 @@ class Machine:
             await self.cluster.sleep(0.02)
         if self.process is process:
             assert task.exception() is None
-            self.cluster.coverage.hit("stopped")
             self.kill()
 
     def run(self, function: Callable[..., object], *arguments: Any) -> None:
@@ -228,7 +201,6 @@ class SimCluster:
         loop: VirtualLoop,
         rng: Random,
         root: Path,
-        spare: int = 0,
         initial_nodes: int = INITIAL_NODES,
     ) -> None:
         self.loop = loop
@@ -236,13 +208,9 @@ class SimCluster:
         self.rng = rng
         self.coverage = Coverage()
         self.disks = Disks()
-        self.machines = [
-            Machine(self, n, root / f"data{n}", joins=n >= initial_nodes)
-            for n in range(initial_nodes + spare)
-        ]
+        self.machines = [Machine(self, n, root / f"data{n}") for n in range(initial_nodes)]
         self._connections = 0
         self._arrived_s: dict[tuple[int, int], float] = {}
-        self._cut: set[tuple[int, int]] = set()
         self._stalled: dict[tuple[int, int], list[tuple[int, int, int, bytes]]] = {}
         """Frames on stalled links, by machine pair. They are delivered when the link heals.
 
@@ -264,26 +232,6 @@ class SimCluster:
             if machine.node is not None and machine.position == position:
                 return machine
         return None
-
-    async def request_admission(self, joiner: Machine) -> RingAssignment | None:
-        """Simulate `POST /peer/join` to a random machine."""
-        member = self.rng.choice(self.machines)
-        process = member.process
-        if member.node is None or process is None or (joiner.index, member.index) in self._cut:
-            return None
-        future: asyncio.Future[RingAssignment | None] = self.loop.create_future()
-        node_membership = member.node.membership
-
-        async def admit() -> None:
-            result = await node_membership.admit(JoinRequest(f"n{joiner.index}", joiner.addr))
-            if not future.done():
-                future.set_result(result if isinstance(result, RingAssignment) else None)
-
-        process.spawn(admit())
-        timer = self.loop.call_later(3, lambda: future.done() or future.set_result(None))
-        assignment = await future
-        timer.cancel()
-        return assignment
 
     # Links
 
@@ -309,11 +257,7 @@ class SimCluster:
         assert target.node is not None
         assert target.process is not None
         key = source.index, target.index
-        node_membership = target.node.membership
-        known = source.position in target.links.peers or node_membership.may_be_new(source.position)
-        if node_membership.has_left(source.position):
-            source.run(source.node.membership.on_rejected_as_departed, position)
-        if key in self._cut or key in self._stalled or target.process.paused or not known:
+        if key in self._stalled or target.process.paused:
             self.connect_soon(source, position)
             return
         self._connections += 1
@@ -331,13 +275,6 @@ class SimCluster:
             ) not in self._stalled:
                 target.run(target.links.on_responses_lost, source.position)
             self.connect_soon(source, position)
-
-    def disconnect(self, machine: Machine, position: int) -> None:
-        """Close the links in both directions between a machine and a removed peer."""
-        self._break(machine, position)
-        peer = self.machine_at(position)
-        if peer is not None:
-            self.loop.call_later(0.001, self._break, peer, machine.position)
 
     def on_machine_stopped(self, stopped: Machine) -> None:
         """Break the links to a machine that has stopped."""
@@ -377,21 +314,11 @@ class SimCluster:
             return
         # Frames from a killed process still arrive. Those on a broken link are lost.
         if source.node is not None and source.links.up.get(position) != connection:
-            self.coverage.hit("frames_lost")
             return
         if target.node is not None and target.position == position:
             target.run(target.node.on_batch, sender, incarnation, _decoder.decode(data))
 
     # Faults
-
-    def reset(self, a: Machine, b: Machine) -> None:
-        """Reset the connection from `a` to `b`."""
-        self._break(a, b.position)
-
-    def cut(self, a: Machine, b: Machine) -> None:
-        """Break the connection from `a` to `b` and refuse new ones."""
-        self._cut.add((a.index, b.index))
-        self._break(a, b.position)
 
     def stall(self, a: Machine, b: Machine) -> None:
         """Stall the link from `a` to `b` without notifying either side."""
@@ -406,7 +333,6 @@ class SimCluster:
 
     def heal(self) -> None:
         """Restore all links and deliver the stalled frames."""
-        self._cut.clear()
         stalled, self._stalled = self._stalled, {}
         for key, frames in stalled.items():
             sender = self.machines[key[0]].position
@@ -428,37 +354,11 @@ class SimCluster:
         if self.loop.iterations % CHECK_INTERVAL:
             return
         running = [
-            (machine.node, machine.process)
+            (machine.node, machine.process.now_ms())
             for machine in self.machines
             if machine.node is not None and machine.process
         ]
-        if self.loop.iterations % (5 * CHECK_INTERVAL) == 0:
-            check_leaders((node.replicator, process.now_ms()) for node, process in running)
-            for node, _ in running:
-                check_node(node.replicator)
-                for leader in node.leaders.values():
-                    check_delivery(leader.machine.queues)
-        self._check_single_leader(running)
-        for node, _ in running:
-            if node.router.retries:
-                self.coverage.hit("retries_waiting")
-            for leader in node.leaders.values():
-                if len(leader.batches) > 1:
-                    self.coverage.hit("two_batches_in_flight")
-                if leader.machine.queues.table.waiting_batches.bytes:
-                    self.coverage.hit("waiting_batches")
-
-    def _check_single_leader(self, running: list[tuple[QueueNode, Process]]) -> None:
-        """Assert that no two nodes can deliver the same partition's messages."""
-        serving: set[int] = set()
-        for node, process in running:
-            for partition, leader in node.leaders.items():
-                if leader.machine.queues.table.held and node.replicator.may_serve(
-                    partition, process.now_ms()
-                ):
-                    assert partition not in serving, f"partition {partition} has two leaders"
-                    assert leader.machine.epoch == node.replicator.epoch(partition)
-                    serving.add(partition)
+        check_nodes(running, is_thorough=self.loop.iterations % (5 * CHECK_INTERVAL) == 0)
 
 
 class _SimExecutor(Executor):

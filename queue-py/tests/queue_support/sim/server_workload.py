@@ -2,7 +2,8 @@
 
 Clients use `QueueClient` and plain HTTP. Meanwhile, an operator changes the ring, replaces tokens,
 takes a backup and restores it. The history checker verifies that no message is lost, invented,
-stored twice or delivered after its ack.
+stored twice or delivered after its ack. The clients in `delivery_workloads.py` check the order of
+streams, redeliveries, dead letters and topics. The nodes' invariants are checked throughout.
 """
 
 from __future__ import annotations
@@ -15,8 +16,16 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from message_queue.client import QueueError
+from message_queue.clock import monotonic_ms
 from message_queue.core.replication.replicator import CLOCK_RECORD_INTERVAL_MS
+from queue_support.sim.delivery_workloads import (
+    SETTLE_S,
+    DeadLetterWorkload,
+    LeaseWorkload,
+    TopicWorkload,
+)
 from queue_support.sim.liveness import QueueLiveness
+from queue_support.sim.node_invariants import CHECK_INTERVAL, check_nodes
 from queue_support.sim.servers import INITIAL_NODES, WAIT_LIMIT_S, Server, ServerCluster
 from testkit.checkers import total_queue
 from testkit.damage import Damage, apply_damage
@@ -37,6 +46,8 @@ SLOW_SYNC_S: Final = 0.03
 """After a sync that takes this long, the log moves its writes to the writer thread."""
 RELOAD_S: Final = 1.6
 """A node polls its tokens file every 0.5 s, and loads it once it has been stable for 0.4 s."""
+THOROUGH_CHECK_INTERVAL: Final = 50 * CHECK_INTERVAL
+"""A thorough check takes as long as about 70 iterations of the event loop."""
 FAULTS: Final = (
     "kill",
     "power_cut",
@@ -52,6 +63,7 @@ FAULTS: Final = (
     "damage",
     "hung_disk",
     "full_disk",
+    "cut_link",
 )
 
 
@@ -264,6 +276,11 @@ class ServerWorkload:
             case "isolate":
                 cluster.isolate(victim)
                 self.loop.call_later(2 * duration_s, self.loop.net.heal)
+            case "cut_link":
+                peer = self.rng.choice([each for each in self.members if each is not victim])
+                one_way = self.rng.random() < 0.5
+                self.loop.net.blackhole_between(victim.name, peer.name, one_way=one_way)
+                self.loop.call_later(2 * duration_s, self.loop.net.heal)
             case "reset":
                 self.loop.net.reset(lambda _: self.rng.random() < 0.5)
                 return
@@ -312,6 +329,15 @@ class ServerWorkload:
             await cluster.call("PUT", f"/queues/{queue}", settings)
         for queue in TTL_QUEUES:
             await cluster.call("POST", "/produce", {"queue": queue, "body": "", "ttl_ms": TTL_MS})
+        arguments = cluster, self.members, lambda: self.stopped
+        checks = (
+            LeaseWorkload(*arguments),
+            DeadLetterWorkload(*arguments),
+            TopicWorkload(*arguments),
+        )
+        for check in checks:
+            await check.prepare()
+        self.loop.after_iteration = self._check_invariants
         work = [
             self.back_up_and_restore(self.rng.uniform(0.3, 0.7) * seconds),
             self.produce_on_stream(QUEUES),
@@ -320,6 +346,7 @@ class ServerWorkload:
             self.use_http(),
             self.replace_tokens(),
             self.inject_faults(),
+            *(check.run() for check in checks),
         ]
         if self.changes_ring:
             work.append(self.change_ring())
@@ -332,6 +359,9 @@ class ServerWorkload:
         cluster.cut_power()
         await cluster.start(*self.members)
         await self._check_history()
+        await asyncio.sleep(SETTLE_S)
+        for check in checks:
+            await check.check()
         assert [m["body"] for m in await cluster.consume_all(RESTORED_QUEUE)] == restored_bodies
         for queue in TTL_QUEUES:
             assert await cluster.consume_all(queue), f"the message in {queue} expired early"
@@ -347,6 +377,25 @@ class ServerWorkload:
         await QueueLiveness(self.cluster, self.members).run_random(self.cluster.seed)
         self.stopped = True
         await clients
+
+    def _check_invariants(self) -> None:
+        if self.loop.iterations % CHECK_INTERVAL:
+            return
+        # Each process has its own directory, so this excludes the nodes of earlier processes.
+        nodes = [
+            machine.node
+            for machine in self.members
+            if machine.node is not None and machine.node.config.data_dir == machine.directory
+        ]
+        is_thorough = self.loop.iterations % THOROUGH_CHECK_INTERVAL == 0
+        check_nodes([(node, monotonic_ms()) for node in nodes], is_thorough=is_thorough)
+        for node in nodes:
+            self.coverage.hit("retries_waiting", bool(node.router.retries))
+            for leader in node.leaders.values():
+                if len(leader.batches) > 1:
+                    self.coverage.hit("two_batches_in_flight")
+                if leader.machine.queues.table.waiting_batches.bytes:
+                    self.coverage.hit("waiting_batches")
 
     def _count_maintenance(self) -> None:
         for machine in self.members:
