@@ -1,0 +1,21 @@
+"""Tests of a node's decision about its data directory (guarantee 10)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from lock_manager.config import parse
+from lock_manager.node.directory import NodeDirectory
+from lock_manager.vendor.nodekit.lifecycle.facts import Condition, State
+
+
+async def test_leader_of_a_closed_store_does_not_justify_a_repair(tmp_path: Path) -> None:
+    peers = "127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002"
+    flags = ["--id=node1", "--addr=127.0.0.1:8000", f"--peers={peers}", f"--data_dir={tmp_path}"]
+    directory = NodeDirectory(parse(flags, {}))
+    await directory.open_store().close()
+    directory.has_leader = True
+    (tmp_path / "raft.sqlite3").write_bytes(b"damaged")
+    lifecycle = directory.lifecycle
+    lifecycle.load(directory.inspect())
+    assert (lifecycle.condition, lifecycle.state) == (Condition.DAMAGED, State.WAITING)
