@@ -13,6 +13,7 @@ from pathlib import Path
 
 from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
+from testkit.cluster import until
 
 VALUES = ["Balikpapan", "订单", {"nested": [1, 2.5, None]}, 12345678901234567890]
 
@@ -73,7 +74,22 @@ async def check_cache(cluster):
         assert (await send(cluster, 2, f"/read?key=key{number}"))["value"] == value
 
 
+async def wait_for_replica(cluster):
+    """Wait until the store's replica has caught up.
+
+    A restarted replica is ready before it reconnects. A write waits only one second for the
+    replica, which then returns the previous value.
+    """
+
+    async def has_caught_up():
+        statuses = [await send(cluster, index, "/status") for index in range(cluster.size)]
+        return any(status.get("link") == "live" and status["in_step"] for status in statuses)
+
+    await until(has_caught_up, "the replica to catch up")
+
+
 async def write_secrets(cluster):
+    await wait_for_replica(cluster)
     for value in VALUES:
         await send(cluster, 0, "/set", {"key": "app/secret", "value": value})
     await send(cluster, 0, "/tokens", {"roles": ["user"], "name": "ci"})
@@ -81,6 +97,7 @@ async def write_secrets(cluster):
 
 
 async def check_secrets(cluster):
+    await wait_for_replica(cluster)
     for node in range(cluster.size):
         for version, value in enumerate(VALUES, 1):
             response = await send(cluster, node, f"/get?key=app/secret&version={version}")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,7 +17,9 @@ import pytest
 
 from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.services import LAYOUTS, TOKEN
+from testkit.releases import RELEASES
 
 MAIN_FILES = {
     "lock": "distributed-lock-py/src/main.py",
@@ -22,6 +27,11 @@ MAIN_FILES = {
     "cache": "cache-py/main.py",
     "secure": "secure-app-py/main.py",
 }
+
+
+def versions_since(first_version: str) -> list[str]:
+    """Return `first_version` and all later releases, oldest first."""
+    return list(RELEASES)[list(RELEASES).index(first_version) :]
 
 
 def extract_release(commit: str, main_file: str, root: Path) -> Path:
@@ -47,6 +57,31 @@ def extract_release(commit: str, main_file: str, root: Path) -> Path:
         give_up(f"the git history is not available: {result.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")
     return root / "released" / main_file
+
+
+def released_file(version: str, path: str) -> Path:
+    """Return a file of a release, given its path in the repository.
+
+    All tests share one copy of the file's top-level directory, and so its compiled bytecode and its
+    fork server. Compiling a service takes more CPU time than running a cluster of it.
+    """
+    release_dir = ROOT / ".run/released" / RELEASES[version]
+    directory = path.partition("/")[0]
+    if not (release_dir / directory).exists():
+        release_dir.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=release_dir) as staging_dir:
+            extracted = extract_release(RELEASES[version], directory, Path(staging_dir))
+            try:
+                extracted.rename(release_dir / directory)
+            except OSError:
+                if not (release_dir / directory).exists():  # Otherwise another worker was faster.
+                    raise
+    return release_dir / path
+
+
+def main_file_of(service: str, version: str | None = None) -> Path:
+    """Return a service's main.py in a release, or by default in the working tree."""
+    return released_file(version, MAIN_FILES[service]) if version else ROOT / MAIN_FILES[service]
 
 
 def service_cluster(
@@ -79,22 +114,69 @@ def service_cluster(
     )
 
 
-async def send(cluster: Cluster, node_index: int, path: str, body: object = None) -> Any:
-    """Send a request and return the JSON response, following redirects and retrying on 503."""
+def install(cluster: Cluster, main_file: Path) -> None:
+    """Make each node run `main_file`, with the same flags, from its next start on."""
+    for node in cluster.nodes:
+        node.argv[1] = str(main_file)
+
+
+def client_environment(service: str, cluster: Cluster, version: str | None) -> dict[str, str]:
+    """Return the variables that give a program a release's package and the cluster's addresses."""
+    return {
+        "PYTHONPATH": str(main_file_of(service, version).parent),
+        f"{LAYOUTS[service].package.upper()}_URL": ",".join(cluster.urls),
+        "SECURE_STORE_TOKEN": TOKEN,
+        "SECURE_STORE_CERT": str(cluster.root / "server.crt"),
+    }
+
+
+async def run_python(*arguments: str | Path, cwd: Path, env: dict[str, str]) -> str:
+    """Run Python, check that it exits with 0, and return its standard output."""
+    result = await asyncio.to_thread(
+        subprocess.run,
+        [sys.executable, *arguments],
+        cwd=cwd,
+        env=os.environ | {"PYTHONIOENCODING": "utf-8"} | env,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        encoding="utf-8",
+        timeout=60 * TIMEOUT_SCALE,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+async def send(
+    cluster: Cluster,
+    node_index: int,
+    path: str,
+    body: object = None,
+    *,
+    method: str | None = None,
+    headers: dict[str, str] | None = None,
+    status: int | None = None,
+) -> Any:
+    """Send a request and return the JSON response, following redirects and retrying on 503.
+
+    The method defaults to POST with a body, and to GET without. The response must have `status`,
+    or by default any successful status.
+    """
+    method = method or ("GET" if body is None else "POST")
+    encoded_body = None if body is None else json.dumps(body).encode()
 
     async def attempt() -> tuple[Any] | None:
         """Return the body in a tuple, because `until` retries whenever the result is false."""
         index = node_index
         for _ in range(3):
-            async with cluster.client(index) as client:
-                reply = await (client.get(path) if body is None else client.post(path, body))
+            async with cluster.client(index, headers) as client:
+                reply = await client.request(method, path, body=encoded_body)
             if not isinstance(reply, Reply) or reply.status == 503:
                 return None
             redirect = (
                 reply.json["primary"] if reply.status == 421 else reply.headers.get("location")
             )
             if not redirect:
-                assert reply.status < 300, reply
+                assert reply.status == status if status else reply.status < 300, reply
                 return (None if reply.status == 204 else reply.json,)
             index = next(i for i, url in enumerate(cluster.urls) if str(redirect).startswith(url))
         return None

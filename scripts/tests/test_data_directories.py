@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from scripts.tests.manual_pages import matches_example, shell_commands
-from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
+from scripts.tests.releases import MAIN_FILES, main_file_of, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.test_rolling_upgrade import WORKLOADS
 from testkit.cluster import Cluster, until
 from testkit.fault_table import workloads
 from testkit.fixtures.services import LAYOUTS, TOKEN
-from testkit.releases import LAST_RELEASE
+from testkit.releases import LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -114,7 +114,7 @@ async def test_tools_work_alike_in_all_services(service, tmp_path):
 
 @pytest.mark.parametrize("service", SERVICES)
 async def test_first_upgraded_node_is_repaired_by_the_last_release(service, tmp_path):
-    old_main_file = extract_release(LAST_RELEASE, MAIN_FILES[service], tmp_path)
+    old_main_file = main_file_of(service, LAST_VERSION)
     async with service_cluster(service, old_main_file, tmp_path) as cluster:
         await WORKLOADS[service](cluster, 0)
         await wait_safe_to_stop(service, cluster, 1)

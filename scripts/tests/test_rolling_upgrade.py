@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
-from scripts.tests.sandbox import ROOT
-from testkit.cluster import Cluster, until
-from testkit.releases import LAST_RELEASE
+from scripts.tests.released_data import wait_for_replica
+from scripts.tests.releases import MAIN_FILES, install, main_file_of, send, service_cluster
+from testkit.cluster import Cluster
+from testkit.releases import LAST_RELEASE, LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -54,13 +54,7 @@ async def use_cache(cluster: Cluster, step: int) -> None:
 
 
 async def use_store(cluster: Cluster, step: int) -> None:
-    async def has_replica_caught_up() -> bool:
-        statuses = [await send(cluster, index, "/status") for index in range(cluster.size)]
-        return any(status.get("link") == "live" and status["in_step"] for status in statuses)
-
-    # A restarted replica is ready before it reconnects. A write waits only one second for the
-    # replica, which then returns the previous value.
-    await until(has_replica_caught_up, "the replica to catch up")
+    await wait_for_replica(cluster)
     for node_index in range(cluster.size):
         await send(cluster, node_index, "/set", {"key": "upgrade", "value": [step, node_index]})
         for reader_index in range(cluster.size):
@@ -78,14 +72,13 @@ WORKLOADS: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
 }
 
 
-@pytest.mark.parametrize("commit", [LAST_RELEASE])
+@pytest.mark.parametrize("version", [pytest.param(LAST_VERSION, id=LAST_RELEASE)])
 @pytest.mark.parametrize("service", MAIN_FILES)
-async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> None:
-    old_main_file = extract_release(commit, MAIN_FILES[service], tmp_path)
-    async with service_cluster(service, old_main_file, tmp_path) as cluster:
+async def test_rolling_upgrade(service: str, version: str, tmp_path: Path) -> None:
+    async with service_cluster(service, main_file_of(service, version), tmp_path) as cluster:
+        install(cluster, main_file_of(service))
         for index, node in enumerate(cluster.nodes):
             assert await node.terminate() == 0
-            node.argv[1] = str(ROOT / MAIN_FILES[service])  # Replace the path of main.py.
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)
