@@ -14,17 +14,6 @@ INTERVAL_S = 0.5  # Shorter than the lifetime of a report. Each inquiry costs an
 TIMEOUT_S = 5.0
 
 
-class _Inquiries(Inquiries):
-    """Inquiries that report an outdated peer, which sends no report of its own."""
-
-    on_outdated_peer: Callable[[], None]
-
-    async def _on_attempt(self, url: str, error: Exception) -> None:
-        if indicates_outdated_peer(error):
-            self.on_outdated_peer()
-        await super()._on_attempt(url, error)
-
-
 def create_inquiries(
     lifecycle: Lifecycle,
     tls: Tls,
@@ -35,16 +24,20 @@ def create_inquiries(
     on_outdated_peer: Callable[[], None] = lambda: None,
 ) -> Inquiries:
     """Return inquiries that accept only the certificates that `tls` pins."""
-    inquiries = _Inquiries(
+
+    def on_attempt_ended(error: Exception) -> None:
+        if indicates_outdated_peer(error):
+            on_outdated_peer()
+
+    return Inquiries(
         lifecycle,
         service,
         urls,
         path=path,
         client_ssl=lambda: tls.client,
         authenticate=partial(check_pin, tls),
+        on_attempt_ended=on_attempt_ended,
     )
-    inquiries.on_outdated_peer = on_outdated_peer
-    return inquiries
 
 
 async def inquire_periodically(inquiries: Inquiries, urls: Callable[[], Collection[str]]) -> None:

@@ -38,9 +38,7 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.vendor.nodekit.peers.frames import FrameStream
-from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, Handshake, OutdatedPeerError
-from secure_store.vendor.nodekit.peers.proofs import LinkProofs
+from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
 
 log = logging.getLogger(__name__)
 
@@ -96,19 +94,6 @@ WireMessage = Message | AuditCheckpoint
 _Link = connections.Link[str | None, _Incarnation, WireMessage | _Closing]
 
 
-class _PeerLinks(connections.PeerLinks[str | None, _Incarnation, WireMessage | _Closing]):
-    """Peer connections that report an outdated peer also if that peer has dialed."""
-
-    on_outdated_peer: Callable[[], None]
-
-    def _read_handshake(self, stream: FrameStream, proofs: LinkProofs) -> Handshake:
-        try:
-            return super()._read_handshake(stream, proofs)
-        except OutdatedPeerError:
-            self.on_outdated_peer()
-            raise
-
-
 @dataclass(slots=True)
 class _LinkInfo:
     """Bookkeeping for an open link."""
@@ -153,7 +138,7 @@ class ReplicationLinks:
         self._on_up = on_up
         self._on_down = on_down
         self._on_frame = on_frame
-        self._links = _PeerLinks(
+        self._links = connections.PeerLinks[str | None, _Incarnation, WireMessage | _Closing](
             PEER_SERVICE,
             self._incarnation,
             path=PEER_PATH,
@@ -165,6 +150,7 @@ class ReplicationLinks:
             on_up=self._on_link_up,
             on_down=self._on_link_down,
             on_batch=self._on_batch,
+            on_outdated_peer=self._report_outdated_peer,
             diagnose=self._diagnose,
             name_of=lambda _: PEER_NAME,
             cluster_clock=clock,
@@ -172,7 +158,6 @@ class ReplicationLinks:
             lifecycle=lifecycle,
             authenticate=partial(check_pin, tls),
         )
-        self._links.on_outdated_peer = self._report_outdated_peer
         self.flush = self._links.flush
         self.peer_warnings = self._links.peer_warnings
         self._open: dict[_Link, _LinkInfo] = {}
