@@ -3,7 +3,7 @@
 A litmus test is a small concurrent program together with an outcome that must never occur. Each of
 its threads writes keys and reads them into named *registers*.
 
-A meaningful result needs tens of thousands of runs, so this simulation has no disks and injects
+A meaningful result needs tens of thousands of runs, so this simulation has no crashes and injects
 only network faults. `InstrumentedRun` also records what happened in a run, so that tests can verify
 that the seeds produce different orders, evictions, lost messages and expired leases.
 """
@@ -17,12 +17,14 @@ from functools import lru_cache
 from random import Random
 from typing import Any
 
+from cache_support.step_executor import NodeDisk, StepExecutor
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Record, Write
+from mesi_cache.core.records import Operation, Record, Write
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Found, Step, Unavailable
+from mesi_cache.core.step import Found, Response, Step, Unavailable
 
 LitmusTest = dict[str, Any]
 MAX_RUN_MS = 60_000.0
@@ -53,6 +55,23 @@ class InconclusiveError(Exception):
     """A client received a 503, so the run proves nothing."""
 
 
+class _LitmusNode(StepExecutor):
+    """A node of a `LitmusRun`."""
+
+    def __init__(self, run: LitmusRun, machine: Machine, disk: NodeDisk) -> None:
+        super().__init__(machine, disk)
+        self._run = run
+
+    def new_step(self) -> Step:
+        return Step(self._run.now_ms, 0.0)
+
+    def send(self, target: str, message: Message) -> None:
+        self._run.send(self.name, target, message)
+
+    def respond(self, token: int, response: Response) -> None:
+        self._run.respond(self.name, token, response)
+
+
 class LitmusRun:
     """One run of one litmus test. The seed determines all events and their order."""
 
@@ -74,14 +93,16 @@ class LitmusRun:
         self.now_ms = 1_000.0
         self._events: list[tuple[float, int, Any, tuple[Any, ...]]] = []
         self._event_count = 0
-        self.machines: dict[str, Machine] = {}
+        records = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _FILLER_KEY)}
+        # One disk is enough, because no node restarts and only a key's home stores it.
+        disk = NodeDisk(initial_members(tuple(names)), 1, records=records)
+        self.nodes: dict[str, _LitmusNode] = {}
         for name in names:
             settings = Settings(name, capacity, lease_ms, resend_ms=150, call_timeout_ms=50_000)
-            self.machines[name] = Machine(settings, placement, 1)
-        for machine in self.machines.values():
+            machine = Machine(settings, placement, 1)
             machine.epochs.update(dict.fromkeys(names, 1))
+            self.nodes[name] = _LitmusNode(self, machine, disk)
         self._forces_evictions = capacity < 8
-        self._memory = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _FILLER_KEY)}
         # Periodic ticks are cheaper than exact timers and have the same effect.
         self._tick_ms = lease_ms / 2.5 if lease_ms < 1_000 else 40.0
         for name in names:
@@ -98,7 +119,7 @@ class LitmusRun:
 
     def run(self) -> dict[str, int]:
         """Run the test. Return the registers and the final values of the keys in `forbidden`."""
-        rng, names = self.rng, list(self.machines)
+        rng, names = self.rng, list(self.nodes)
         # Warm up some caches, because violations are caused by stale copies.
         for key in sorted(self.keys):
             for name in names:
@@ -136,7 +157,7 @@ class LitmusRun:
         kind, key, argument = operation
         continuation = (self._next_operation, name, thread)
         if kind == "w":
-            self._write(name, key, argument, continuation)
+            self._submit(name, key, Write(b"%d" % argument), (None, None, continuation))
         else:
             self._read(name, key, self.registers, argument, continuation)
 
@@ -148,25 +169,29 @@ class LitmusRun:
         If `results` is None, the value is discarded. `continuation` is None or a tuple of a
         function and its arguments.
         """
-        machine = self.machines[name]
-        line = machine.cache.lookup(key + self._suffix, self.now_ms)
+        line = self.nodes[name].machine.cache.lookup(key + self._suffix, self.now_ms)
         if line is not None:
             if results is not None:
                 results[register] = int(line.record.value or b"0")
             if continuation is not None:
                 self._schedule(self.rng.random(), *continuation)
             return
-        step = Step(self.now_ms, 0.0)
-        token = machine.cache.submit(step, key + self._suffix, None)
-        self._waiting[name, token] = (results, register, continuation)
-        self._execute(name, step)
+        self._submit(name, key, None, (results, register, continuation))
 
-    def _write(self, name: str, key: str, value: int, continuation: Any) -> None:
-        step = Step(self.now_ms, 0.0)
-        write = Write(b"%d" % value)
-        token = self.machines[name].cache.submit(step, key + self._suffix, write)
-        self._waiting[name, token] = (None, None, continuation)
-        self._execute(name, step)
+    def _submit(self, name: str, key: str, operation: Operation | None, call: Any) -> None:
+        node, step = self.nodes[name], Step(self.now_ms, 0.0)
+        self._waiting[name, node.machine.cache.submit(step, key + self._suffix, operation)] = call
+        node.execute(step)
+
+    def respond(self, name: str, token: int, response: Response) -> None:
+        """Complete a call of node `name`."""
+        results, register, continuation = self._waiting.pop((name, token))
+        if isinstance(response, Unavailable):
+            raise InconclusiveError(response.reason)
+        if results is not None and isinstance(response, Found):
+            results[register] = int(response.value)
+        if continuation is not None:
+            self._schedule(self.rng.random(), *continuation)
 
     # --- Event loop and network ---
 
@@ -183,58 +208,28 @@ class LitmusRun:
                 raise AssertionError("the run made no progress")
 
     def _deliver(self, name: str, source: str, message: Message) -> None:
-        step = Step(self.now_ms, 0.0)
-        self.machines[name].receive(step, source, 1, message)
-        self._execute(name, step)
+        self.nodes[name].receive(source, 1, message)
 
     def _tick(self, name: str) -> None:
-        step = Step(self.now_ms, 0.0)
-        self.machines[name].tick(step)
+        node, step = self.nodes[name], Step(self.now_ms, 0.0)
+        node.machine.tick(step)
         if step.send or step.responses:
-            self._execute(name, step)
+            node.execute(step)
         self._schedule(self._tick_ms, self._tick, name)
 
-    def _execute(self, name: str, step: Step) -> None:
-        """Apply a step's effects: log writes, send messages, respond to clients and load keys."""
+    def send(self, source: str, target: str, message: Message) -> None:
+        """Drop, delay or duplicate a message, as the run's profile specifies."""
         rng = self.rng
-        machine = self.machines[name]
-        for entry in step.log:
-            if entry.record is not None:
-                self._memory[entry.key] = entry.record
-        for target, message in step.send:
-            if target == name:
-                next_step = Step(self.now_ms, 0.0)
-                machine.receive(next_step, name, 1, message)
-                self._execute(name, next_step)
-                continue
-            draw = rng.random()
-            if draw < self._loss_probability or (
-                (name, target) == self._partition
-                and self._partition_from_ms <= self.now_ms < self._partition_until_ms
-            ):
-                continue
-            slow = draw > 1 - self._slow_probability
-            self._schedule(
-                rng.random() * (self._slow_ms if slow else 1.0),
-                self._deliver,
-                target,
-                name,
-                message,
-            )
-            if self._loss_probability and draw > 1 - self._loss_probability:
-                self._schedule(rng.random() * 50.0, self._deliver, target, name, message)
-        for token, response in step.responses:
-            results, register, continuation = self._waiting.pop((name, token))
-            if isinstance(response, Unavailable):
-                raise InconclusiveError(response.reason)
-            if results is not None and isinstance(response, Found):
-                results[register] = int(response.value)
-            if continuation is not None:
-                self._schedule(rng.random(), *continuation)
-        for key in step.load:
-            next_step = Step(self.now_ms, 0.0)
-            machine.loaded(next_step, key, self._memory.get(key))
-            self._execute(name, next_step)
+        draw = rng.random()
+        if draw < self._loss_probability or (
+            (source, target) == self._partition
+            and self._partition_from_ms <= self.now_ms < self._partition_until_ms
+        ):
+            return
+        max_delay_ms = self._slow_ms if draw > 1 - self._slow_probability else 1.0
+        self._schedule(rng.random() * max_delay_ms, self._deliver, target, source, message)
+        if self._loss_probability and draw > 1 - self._loss_probability:
+            self._schedule(rng.random() * 50.0, self._deliver, target, source, message)
 
 
 class InstrumentedRun(LitmusRun):
@@ -248,9 +243,9 @@ class InstrumentedRun(LitmusRun):
 
     def run(self) -> dict[str, int]:
         outcome = super().run()
-        for machine in self.machines.values():
-            for name in machine.counts.__slots__:
-                self.coverage[name] += getattr(machine.counts, name)
+        for node in self.nodes.values():
+            for name in node.machine.counts.__slots__:
+                self.coverage[name] += getattr(node.machine.counts, name)
         return outcome
 
     def _schedule(self, delay_ms: float, action: Any, *args: Any) -> None:

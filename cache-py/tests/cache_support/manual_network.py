@@ -2,14 +2,45 @@
 
 from __future__ import annotations
 
+from cache_support.step_executor import NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Record
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Response, Step, Transition
 
 LEASE_MS = 1_000
+
+
+class _ManualNode(StepExecutor):
+    """A node that records its effects in the network's public attributes."""
+
+    def __init__(self, network: ManualNetwork, machine: Machine, disk: NodeDisk) -> None:
+        super().__init__(machine, disk)
+        self._network = network
+
+    def new_step(self) -> Step:
+        return self._network.step()
+
+    def commit(self, step: Step) -> None:
+        self._network.log[self.name] += step.log
+        self._network.transitions[self.name] += step.transitions
+        super().commit(step)
+
+    def send(self, target: str, message: Message) -> None:
+        self._network.in_flight.setdefault((self.name, target), []).append(message)
+
+    def respond(self, token: int, response: Response) -> None:
+        assert (self.name, token) not in self._network.responses, "duplicate response"
+        self._network.responses[self.name, token] = response
+
+    def load(self, key: str) -> None:
+        if self._network.store_error:
+            self.run(self.machine.load_failed, key, self._network.store_error)
+        else:
+            super().load(key)
 
 
 class ManualNetwork:
@@ -29,7 +60,8 @@ class ManualNetwork:
         self.policy: Policy = policy
         self.names = list(names)
         self.machines: dict[str, Machine] = {}
-        self.memory: dict[str, dict[str, Record]] = {name: {} for name in names}
+        self._nodes: dict[str, _ManualNode] = {}
+        self._disks = {name: NodeDisk(initial_members(names)) for name in names}
         self.log: dict[str, list[LogEntry]] = {name: [] for name in names}
         self.in_flight: dict[tuple[str, str], list[Message]] = {}
         self.responses: dict[tuple[str, int], Response] = {}
@@ -39,44 +71,28 @@ class ManualNetwork:
             self.start(name, 1)
         self.share_epochs()
 
+    @property
+    def memory(self) -> dict[str, dict[str, Record]]:
+        """The records in each node's main memory."""
+        return {name: disk.records for name, disk in self._disks.items()}
+
     def start(self, name: str, epoch: int) -> Machine:
         """Start or restart node `name`, restoring the outcomes of earlier writes from its log.
 
-        `epoch` counts the node's starts. An epoch above 1 means a restart, after which the node
-        waits for its old leases to expire.
+        `epoch` counts the node's starts. After a restart, the node waits for its old leases.
         """
-        applied = [
-            (entry.source, entry.floor, entry.operation_id, entry.outcome)
-            for entry in self.log[name]
-            if entry.source
-        ]
-        idempotency_rows = [
-            (
-                entry.idempotency_key.name,
-                entry.idempotency_key.fingerprint,
-                entry.idempotency_expires_ms,
-                entry.outcome,
-            )
-            for entry in self.log[name]
-            if entry.idempotency_key is not None and entry.outcome is not None
-        ]
-        machine = Machine(
-            Settings(
-                name,
-                self.capacity,
-                LEASE_MS,
-                resend_ms=100,
-                call_timeout_ms=4_000,
-                policy=self.policy,
-                capacity_bytes=self.capacity_bytes,
-            ),
-            self.names,
-            epoch,
-            applied=applied,
-            idempotency_rows=idempotency_rows,
-            grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
+        settings = Settings(
+            name,
+            self.capacity,
+            LEASE_MS,
+            resend_ms=100,
+            call_timeout_ms=4_000,
+            policy=self.policy,
+            capacity_bytes=self.capacity_bytes,
         )
-        self.machines[name] = machine
+        disk = self._disks[name]
+        machine = self.machines[name] = start_machine(settings, disk, self.now_ms, epoch)
+        self._nodes[name] = _ManualNode(self, machine, disk)
         self.responses = {
             call: response for call, response in self.responses.items() if call[0] != name
         }
@@ -106,38 +122,15 @@ class ManualNetwork:
         The call is a read if `operation` is None. `once` is an optional idempotency key. The
         returned (node, token) pair identifies the call in `responses`.
         """
-        step = self.step()
         idempotency_key = (
             IdempotencyKey.for_operation(once, key, operation) if once and operation else None
         )
-        token = self.machines[name].cache.submit(step, key, operation, idempotency_key)
-        self.execute(name, step)
-        return name, token
+        submit = self.machines[name].cache.submit
+        return name, self._nodes[name].run(submit, key, operation, idempotency_key)
 
     def execute(self, name: str, step: Step) -> None:
         """Execute the effects of a step of machine `name`."""
-        for entry in step.log:
-            self.log[name].append(entry)
-            if entry.record is not None:
-                self.memory[name][entry.key] = entry.record
-        self.transitions[name] += step.transitions
-        for target, message in step.send:
-            if target == name:
-                next_step = self.step()
-                self.machines[name].receive(next_step, name, self.machines[name].epoch, message)
-                self.execute(name, next_step)
-            else:
-                self.in_flight.setdefault((name, target), []).append(message)
-        for token, response in step.responses:
-            assert (name, token) not in self.responses, "duplicate response"
-            self.responses[name, token] = response
-        for key in step.load:
-            next_step = self.step()
-            if self.store_error:
-                self.machines[name].load_failed(next_step, key, self.store_error)
-            else:
-                self.machines[name].loaded(next_step, key, self.memory[name].get(key))
-            self.execute(name, next_step)
+        self._nodes[name].execute(step)
 
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
         """Deliver and return the oldest message in flight, or the oldest of type `kind`."""
@@ -149,9 +142,7 @@ class ManualNetwork:
 
     def receive(self, source: str, target: str, message: Message) -> None:
         """Pass `message` to `target` directly, without removing it from `in_flight`."""
-        step = self.step()
-        self.machines[target].receive(step, source, self.machines[source].epoch, message)
-        self.execute(target, step)
+        self._nodes[target].receive(source, self.machines[source].epoch, message)
 
     def deliver_all(self) -> None:
         """Deliver messages until none is in flight."""
@@ -169,10 +160,8 @@ class ManualNetwork:
         while self.now_ms < end_ms:
             self.now_ms = min(end_ms, self.now_ms + 50)
             self.cluster_ms += 50
-            for name, machine in self.machines.items():
-                step = self.step()
-                machine.tick(step)
-                self.execute(name, step)
+            for node in self._nodes.values():
+                node.tick()
 
     def state(self, name: str, key: str) -> str:
         """Return the state of the copy of `key` on node `name`, or "I" (invalid) if it has none."""

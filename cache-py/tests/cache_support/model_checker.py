@@ -17,6 +17,7 @@ import pickle
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import permutations
 from typing import Any
 
@@ -24,20 +25,14 @@ from msgspec.structs import astuple
 
 from cache_support.canonical import FlatState, Flattener, fingerprint
 from cache_support.invariants import check_cluster, check_machine
+from cache_support.step_executor import NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, initial_members
-from mesi_cache.core.messages import (
-    Message,
-    PageRequest,
-    PageResponse,
-    RecordRequest,
-    RecordResponse,
-    ToCache,
-)
+from mesi_cache.core.messages import Message, ToCache
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record
+from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Found, Missing, Step, Unavailable, WriteResult
+from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, WriteResult
 
 LEASE_MS = 1_000
 RESEND_MS = 700
@@ -96,7 +91,7 @@ class Case:
         return initial_members(tuple(member for member in self.scripts if member != self.joins))
 
     def placement(self) -> Placement:
-        return _placement(tuple(self.scripts))
+        return _placement(tuple(sorted(self.scripts)))
 
     def renamings(self) -> list[dict[str, str]]:
         """Return every permutation of the symmetric nodes."""
@@ -104,6 +99,36 @@ class Case:
             {name: name for name in self.scripts} | dict(zip(self.symmetric, order, strict=True))
             for order in permutations(self.symmetric)
         ]
+
+
+class _ModelNode(StepExecutor):
+    """One node of a world, for the duration of one input."""
+
+    page_size = 1
+
+    def __init__(self, world: World, machine: Machine, disk: NodeDisk) -> None:
+        super().__init__(machine, disk)
+        self._world = world
+
+    def new_step(self) -> Step:
+        return Step(self._world.now_ms, 0.0)
+
+    def log(self, entry: LogEntry) -> None:
+        if entry.record is not None and (key := entry.idempotency_key) is not None:
+            earlier_keys = [e.idempotency_key for e in self.disk.outcomes if e.record]
+            applied_names = [earlier.name for earlier in earlier_keys if earlier]
+            assert key.name not in applied_names, f"{key.name} was applied twice"
+        super().log(entry)
+
+    def send(self, target: str, message: Message) -> None:
+        self._world.in_flight.append((self.name, target, self.machine.epoch, message))
+
+    def respond(self, token: int, response: Response) -> None:
+        self._world.check_response(self.name, token, response)
+
+    def switch_to(self, members: Members) -> None:
+        super().switch_to(members)
+        self.tick()  # The handover timer is due immediately.
 
 
 @dataclass
@@ -116,14 +141,11 @@ class World:
     script_position: dict[str, int] = field(default_factory=dict)  # Operations started per node.
     packed: dict[str, bytes] = field(default_factory=dict)  # Pickled machines, by node.
     in_flight: list[Envelope] = field(default_factory=list)
-    memory: dict[str, dict[str, Record]] = field(default_factory=dict)
-    logs: dict[str, list[LogEntry]] = field(default_factory=dict)
+    disks: dict[str, NodeDisk] = field(default_factory=dict)
     # (node, token) -> (key, version acknowledged when the call started, idempotency key).
     waiting: dict[tuple[str, int], tuple[str, int, str]] = field(default_factory=dict)
     first_outcomes: dict[str, Outcome] = field(default_factory=dict)  # By idempotency key.
     acknowledged: dict[str, int] = field(default_factory=dict)  # Highest version seen, by key.
-    members: dict[str, Members] = field(default_factory=dict)  # Each node's durable list.
-    received_from: dict[str, tuple[str, ...]] = field(default_factory=dict)  # Completed handovers.
     membership_requests: tuple[str, ...] = ()  # Nodes that still have to join or leave.
     machines: dict[str, Machine] = field(default_factory=dict, repr=False)
 
@@ -136,9 +158,8 @@ class World:
             membership_requests=tuple(name for name in (case.joins, case.leaves) if name),
         )
         for name in case.scripts:
-            world.memory[name], world.logs[name], world.script_position[name] = {}, [], 0
-            world.members[name], world.received_from[name] = case.first_members(name), ()
-            world.machines[name] = world._create_machine(name, 1)
+            world.disks[name], world.script_position[name] = NodeDisk(case.first_members(name)), 0
+            world._start(name)
         for machine in world.machines.values():
             machine.epochs.update(dict.fromkeys(case.scripts, 1))
         return world
@@ -146,7 +167,8 @@ class World:
     def pack(self) -> World:
         """Pickle the machines, so that the world takes little memory in the queue."""
         for name, machine in self.machines.items():
-            self.packed.setdefault(name, pickle.dumps(machine, pickle.HIGHEST_PROTOCOL))
+            if name not in self.packed:
+                self.packed[name] = pickle.dumps(machine, pickle.HIGHEST_PROTOCOL)
         self.machines = {}
         return self
 
@@ -155,55 +177,33 @@ class World:
         return {name: pickle.loads(packed) for name, packed in self.packed.items()}  # noqa: S301 - trusted data
 
     def fork(self, machines: dict[str, Machine]) -> World:
-        """Return a copy for one move. Machines are shared until the move modifies them."""
+        """Return a copy for one move. Machines and disks are shared until it modifies them."""
         return replace(
             self,
             script_position=dict(self.script_position),
             packed=dict(self.packed),
             in_flight=list(self.in_flight),
-            memory={home: dict(rows) for home, rows in self.memory.items()},
-            logs={home: list(rows) for home, rows in self.logs.items()},
+            disks=dict(self.disks),
             waiting=dict(self.waiting),
             acknowledged=dict(self.acknowledged),
             first_outcomes=dict(self.first_outcomes),
-            members=dict(self.members),
-            received_from=dict(self.received_from),
             machines=dict(machines),
         )
 
-    def _create_machine(self, name: str, epoch: int) -> Machine:
-        log = self.logs[name]
-        applied = [
-            (entry.source, entry.floor, entry.operation_id, entry.outcome)
-            for entry in log
-            if entry.source
-        ]
-        idempotency_rows = [
-            (
-                entry.idempotency_key.name,
-                entry.idempotency_key.fingerprint,
-                entry.idempotency_expires_ms,
-                entry.outcome,
-            )
-            for entry in log
-            if entry.idempotency_key is not None and entry.outcome is not None
-        ]
-        return Machine(
-            _settings(name, self.case.capacity),
-            self.members[name],
-            epoch,
-            applied=applied,
-            idempotency_rows=idempotency_rows,
-            grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
-            received_from=self.received_from[name],
-        )
+    def _start(self, name: str) -> None:
+        """Start or restart node `name`."""
+        disk = self.disks[name] = self.disks[name].copy()
+        settings = _settings(name, self.case.capacity)
+        self.packed.pop(name, None)
+        self.machines[name] = start_machine(settings, disk, self.now_ms, disk.epoch + 1)
 
-    def _mutable_machine(self, name: str) -> Machine:
-        """Return a private copy of a machine, which this move may modify."""
+    def _node(self, name: str) -> _ModelNode:
+        """Return a node with private copies of its machine and disk, which this move may modify."""
         packed = self.packed.pop(name, None)
         if packed is not None:
             self.machines[name] = pickle.loads(packed)  # noqa: S301 - trusted data
-        return self.machines[name]
+            self.disks[name] = self.disks[name].copy()
+        return _ModelNode(self, self.machines[name], self.disks[name])
 
     # --- Moves ---
 
@@ -215,7 +215,7 @@ class World:
             for name, script in self.case.scripts.items()
             if self.script_position[name] < len(script) and self._is_member(name)
         ]
-        if self.membership_requests and not self.members[self._coordinator()].previous:
+        if self.membership_requests and not self.disks[self._coordinator()].members.previous:
             moves.append(("membership", self.membership_requests[0]))
         seen: set[str] = set()
         for index, envelope in enumerate(self.in_flight):
@@ -239,10 +239,11 @@ class World:
         return moves
 
     def _is_member(self, name: str) -> bool:
-        return bool(self.members[name].version) and name in self.members[name].names
+        members = self.disks[name].members
+        return bool(members.version) and name in members.names
 
     def _coordinator(self) -> str:
-        return max(self.members.values(), key=lambda members: members.version).coordinator
+        return max(self.disks.values(), key=lambda disk: disk.members.version).members.coordinator
 
     def apply(self, move: Move) -> None:
         """Change this world by making `move`."""
@@ -255,13 +256,13 @@ class World:
                 self._submit(subject, key, operation)
             case "membership":
                 self.membership_requests = self.membership_requests[1:]
-                coordinator, step = self._coordinator(), self._new_step()
-                membership = self._mutable_machine(coordinator).membership
+                node = self._node(self._coordinator())
+                membership, step = node.machine.membership, node.new_step()
                 if subject == self.case.joins:
                     assert membership.join(step, subject, subject) == "begun"
                 else:
                     assert membership.leave(step, subject, lost=False) == "begun"
-                self._execute(coordinator, step)
+                node.execute(step)
             case "deliver":
                 self._deliver(subject)
             case "drop":
@@ -272,16 +273,14 @@ class World:
                 self.budget = replace(budget, duplicate=budget.duplicate - 1)
             case "crash":
                 self.budget = replace(budget, crash=budget.crash - 1)
-                epoch = self._mutable_machine(subject).epoch
-                self.machines[subject] = self._create_machine(subject, epoch + 1)
+                self._start(subject)
                 self.waiting = {
                     key: call for key, call in self.waiting.items() if key[0] != subject
                 }
             case "evict":
                 self.budget = replace(budget, evict=budget.evict - 1)
-                step = self._new_step()
-                self._mutable_machine(subject).cache.evict_lines(step, 1)
-                self._execute(subject, step)
+                node = self._node(subject)
+                node.run(node.machine.cache.evict_lines, 1)
             case "time":
                 self.budget = replace(
                     budget, time=budget.time[1:], pause=budget.pause - bool(subject)
@@ -290,134 +289,38 @@ class World:
 
     def _deliver(self, index: int) -> None:
         source, target, epoch, message = self.in_flight.pop(index)
-        step = self._new_step()
-        self._mutable_machine(target).receive(step, source, epoch, message)
-        self._execute(target, step)
+        self._node(target).receive(source, epoch, message)
 
     def _advance(self, ms: float, paused: str = "") -> None:
         self.now_ms += ms
         for name in self.case.scripts:
             if name != paused:
-                step = self._new_step()
-                self._mutable_machine(name).tick(step)
-                self._execute(name, step)
+                self._node(name).tick()
 
     def _submit(self, name: str, key: str, scripted: ScriptOperation) -> None:
-        machine = self._mutable_machine(name)
+        node = self._node(name)
         idempotency_key, operation = None, scripted
         if isinstance(scripted, Idempotent):
             operation = scripted.operation
             idempotency_key = IdempotencyKey.for_operation(scripted.name, key, operation)
         min_version = self.acknowledged.get(key, 0)
-        if operation is None:
-            line = machine.cache.lookup(key, self.now_ms)
-            if line is not None:
-                assert line.record.version >= min_version, (
-                    f"a hit returned version {line.record.version} < {min_version}"
-                )
-                return
-        step = self._new_step()
-        token = machine.cache.submit(step, key, operation, idempotency_key)
+        if operation is None and (hit := node.lookup(key, self.now_ms)):
+            assert hit.version >= min_version, (
+                f"a hit returned version {hit.version} < {min_version}"
+            )
+            return
+        step = node.new_step()
+        token = node.machine.cache.submit(step, key, operation, idempotency_key)
         self.waiting[name, token] = (
             key,
             min_version,
             idempotency_key.name if idempotency_key else "",
         )
-        self._execute(name, step)
-
-    def _new_step(self) -> Step:
-        return Step(self.now_ms, 0.0)
-
-    def _execute(self, name: str, step: Step) -> None:
-        """Apply the effects of a step of node `name`, and check its responses."""
-        machine = self.machines[name]
-        for logged in step.log:
-            if logged.record is not None and logged.idempotency_key is not None:
-                applied_keys = [
-                    entry.idempotency_key.name
-                    for entry in self.logs[name]
-                    if entry.record and entry.idempotency_key
-                ]
-                assert logged.idempotency_key.name not in applied_keys, (
-                    f"{logged.idempotency_key.name} was applied twice"
-                )
-            self.logs[name].append(logged)
-            if logged.record is not None:
-                self.memory[name][logged.key] = logged.record
-        for target, message in step.send:
-            if target == name:
-                next_step = self._new_step()
-                machine.receive(next_step, name, machine.epoch, message)
-                self._execute(name, next_step)
-            else:
-                self.in_flight.append((name, target, machine.epoch, message))
-        for token, response in step.responses:
-            self._check_response(name, token, response)
-        for key in step.load:
-            next_step, record = self._new_step(), self.memory[name].get(key)
-            if record is None and machine.membership.old_home_of(key):
-                machine.fetch_from_old_home(next_step, key)
-            else:
-                machine.loaded(next_step, key, record)
-            self._execute(name, next_step)
-        for target, request in step.hand_over:
-            self.in_flight.append(
-                (name, target, machine.epoch, self._handover_response(name, target, request))
-            )
-        for source, page in step.take_over:
-            self._take_over(name, source, page)
-        if step.adopt is not None and step.adopt.version > self.members[name].version:
-            self._adopt(name, step.adopt)
-
-    # --- Membership changes ---
-
-    def _adopt(self, name: str, members: Members) -> None:
-        """Switch node `name` to a newer member list."""
-        machine, old = self.machines[name], self.members[name]
-        self.members[name], self.received_from[name] = members, ()
-        epoch = machine.epoch
-        if machine.needs_new_epoch(members):
-            epoch += 1
-            old_placement = _placement(old.names)
-            self.memory[name] = {
-                key: record
-                for key, record in self.memory[name].items()
-                if old_placement.home(key) == name
-            }
-        step = self._new_step()
-        machine.adopt(step, members, epoch)
-        self._execute(name, step)
-        step = self._new_step()
-        machine.tick(step)  # The handover timer is due immediately.
-        self._execute(name, step)
-
-    def _handover_response(
-        self, name: str, target: str, request: RecordRequest | PageRequest
-    ) -> Message:
-        """Respond to a handover request, with one key per page."""
-        if isinstance(request, RecordRequest):
-            return RecordResponse(request.version, request.key, self.memory[name].get(request.key))
-        home = self.machines[name].placement.home
-        keys = sorted(k for k in self.memory[name] if home(k) == target and k > request.after)
-        rows = pickle.dumps([(key, self.memory[name][key]) for key in keys[:1]])
-        return PageResponse(
-            request.version, request.after, rows, keys[0] if len(keys) > 1 else None
-        )
-
-    def _take_over(self, name: str, source: str, page: PageResponse) -> None:
-        """Store a page of records that the old home, `source`, has handed over."""
-        for key, record in pickle.loads(page.rows):  # noqa: S301 - trusted data
-            # An existing local record is newer, so keep it.
-            self.memory[name].setdefault(key, record)
-        if page.next_cursor is None:
-            self.received_from[name] = (*self.received_from[name], source)
-        step = self._new_step()
-        self.machines[name].page_stored(step, source, page)
-        self._execute(name, step)
+        node.execute(step)
 
     # --- Checks ---
 
-    def _check_response(self, name: str, token: int, response: Any) -> None:
+    def check_response(self, name: str, token: int, response: Response) -> None:
         """Assert that a response is not older than what was acknowledged before its call."""
         key, min_version, idempotency_key = self.waiting.pop((name, token))
         match response:
@@ -437,7 +340,7 @@ class World:
                     f"{idempotency_key}: {first_outcome}, and then {outcome}"
                 )
             case Missing():
-                records = [memory[key] for memory in self.memory.values() if key in memory]
+                records = [disk.records[key] for disk in self.disks.values() if key in disk.records]
                 deleted = any(r.value is None and r.version > min_version for r in records)
                 assert deleted or not min_version, (
                     f"{name} found no value after version {min_version} was acknowledged"
@@ -446,11 +349,9 @@ class World:
             case Unavailable():
                 return
         # Any version that a client has seen must be in the home's log.
-        homes = [self.case.placement().home(key)] if not self.case.joins else self.memory
-        logged_version = max(
-            (self.memory[home][key].version for home in homes if key in self.memory[home]),
-            default=0,
-        )
+        homes = [self.case.placement().home(key)] if not self.case.joins else self.disks
+        logged = [self.disks[home].records.get(key) for home in homes]
+        logged_version = max((record.version for record in logged if record), default=0)
         assert seen_version <= logged_version, (
             f"{name} returned version {seen_version}, which is not logged"
         )
@@ -503,27 +404,27 @@ class World:
         ]
         state += sorted((name, repr(outcome)) for name, outcome in self.first_outcomes.items())
         for name in in_order:
-            state += [self.script_position[name], *sorted(self.memory[name].items())]
-            state += [self.members[name].version, *self.received_from[name]]
+            disk = self.disks[name]
+            state += [self.script_position[name], *sorted(disk.records.items())]
+            state += [disk.members.version, *disk.received_from]
             state += sorted(call for (node, _), call in self.waiting.items() if node == name)
         return [item if isinstance(item, int) else repr(item) for item in state]
 
 
-def _create_settings(me: str, capacity: int) -> Settings:
-    return Settings(me, capacity, LEASE_MS, resend_ms=RESEND_MS, call_timeout_ms=1_000_000)
-
-
 _SETTINGS: dict[tuple[str, int], Settings] = {}
-_PLACEMENTS: dict[tuple[str, ...], Placement] = {}
 
 
 def _settings(me: str, capacity: int) -> Settings:
-    return _SETTINGS.setdefault((me, capacity), _create_settings(me, capacity))
+    if (me, capacity) not in _SETTINGS:
+        _SETTINGS[me, capacity] = Settings(
+            me, capacity, LEASE_MS, resend_ms=RESEND_MS, call_timeout_ms=1_000_000
+        )
+    return _SETTINGS[me, capacity]
 
 
+@cache
 def _placement(members: tuple[str, ...]) -> Placement:
-    members = tuple(sorted(members))
-    return _PLACEMENTS.setdefault(members, Placement(list(members)))
+    return Placement(sorted(members))
 
 
 def _reduce_settings(settings: Settings) -> tuple[Any, ...]:

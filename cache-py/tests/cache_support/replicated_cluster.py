@@ -11,7 +11,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from cache_support.invariants import check_cluster, check_machine
-from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
+from cache_support.replicated_node import DurabilityChecker, ReplicatedNode
+from cache_support.step_executor import NodeDisk
 from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.messages import Message
@@ -117,7 +118,7 @@ class ReplicatedCluster:
         write_id: WriteId | None,
     ) -> Call:
         call = Call(key, operation, self.durability.versions.get(key, 0))
-        result = self._node(name).submit(key, operation, idempotency_key, write_id)
+        result = self._node(name).start_call(key, operation, idempotency_key, write_id)
         if isinstance(result, Found):
             self._complete(call, result)
         else:

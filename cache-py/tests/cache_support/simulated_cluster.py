@@ -1,36 +1,26 @@
 """The simulated node and workloads of a cluster with one copy of each key.
 
-`SimNode` drives the core as the real node does. `tests/sim/harness.py` defines the scenarios.
+`SimNode` runs the core on a simulated host. `tests/sim/harness.py` defines the scenarios.
 
 A key's *home* is the node that stores it, and a *line* is a node's cached copy of a key. A node's
-*epoch* increases when it restarts or adopts a member list that moves keys. Each input to the core
-produces a `Step`, which lists the effects to execute.
+*epoch* increases when it restarts or adopts a member list that moves keys.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any
 
-import msgspec
-
 from cache_support.invariants import VersionChecker, check_cluster, check_machine
+from cache_support.step_executor import LOAD, NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.cache import requester
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
-from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, initial_members
-from mesi_cache.core.messages import (
-    Hello,
-    Message,
-    PageRequest,
-    PageResponse,
-    RecordRequest,
-    RecordResponse,
-)
-from mesi_cache.core.placement import Placement
+from mesi_cache.core.messages import Hello, Message
 from mesi_cache.core.records import (
     Cas,
     Delete,
@@ -39,11 +29,10 @@ from mesi_cache.core.records import (
     LogEntry,
     Operation,
     Outcome,
-    Record,
     Write,
 )
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Found, Missing, Step, Unavailable, WriteResult
+from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, WriteResult
 from testkit.checkers import linearizable
 from testkit.sim import (
     TIMED_OUT,
@@ -59,7 +48,6 @@ KEYS = ("k3", "w", "k2")  # One key per home.
 LEASE_MS = 400
 DISK_FULL = "the disk is full"
 LAST_CALL_MS = 3_000  # No call starts after this time, so that the rest can finish.
-_page_decoder = msgspec.msgpack.Decoder(list[tuple[str, Record]])
 
 
 class RecordingTable(dict):  # type: ignore[type-arg]
@@ -68,82 +56,90 @@ class RecordingTable(dict):  # type: ignore[type-arg]
     def __init__(self, prefix: str, rows: dict[Any, Any]) -> None:
         super().__init__(rows)
         self._prefix = prefix
-        self.hits: Counter[str] = Counter()
+        self._lookups: Counter[Any] = Counter()
 
     def get(self, pair: Any, default: Any = None) -> Any:
-        row = super().get(pair, default)
-        self.hits[f"{self._prefix} {pair[0]} {pair[1]}{'' if row else ' IGNORED'}"] += 1
-        return row
+        self._lookups[pair] += 1
+        return super().get(pair, default)
+
+    @property
+    def hits(self) -> dict[str, int]:
+        """The number of lookups, by the name of their coverage event."""
+        return {
+            f"{self._prefix} {state} {event}{'' if (state, event) in self else ' IGNORED'}": count
+            for (state, event), count in self._lookups.items()
+        }
 
 
-class SimNode:
-    """A node that executes each `Step` with a simulated disk and network."""
+class _JournaledDisk(NodeDisk):
+    """A `NodeDisk` that writes its changes to a simulated disk, where a crash can lose them."""
+
+    def __init__(self, journal: Disk, first_members: Members) -> None:
+        """Recover the contents from `journal`."""
+        super().__init__(
+            journal.get("members", first_members),
+            journal.get("epoch", 0),
+            received_from=journal.get("received_from", ()),
+        )
+        self._journal = journal
+        for entry in journal.log():
+            if isinstance(entry, Damaged):
+                break
+            if isinstance(entry, frozenset):  # The keys that `keep_only` has kept.
+                super().keep_only(entry.__contains__)
+            else:
+                super().append(entry)
+        journal.truncate(sum(1 for entry in journal.log() if not isinstance(entry, Damaged)))
+
+    def append(self, entry: LogEntry) -> None:
+        super().append(entry)
+        self._journal.append(entry)
+
+    def keep_only(self, should_keep: Callable[[str], bool]) -> None:
+        super().keep_only(should_keep)
+        outcome_keys = [entry.outcome.key for entry in self.outcomes if entry.outcome]
+        self._journal.append(frozenset((*self.records, *outcome_keys)))
+
+    def flush(self) -> None:
+        self._journal.put("epoch", self.epoch)
+        self._journal.put("members", self.members)
+        self._journal.put("received_from", self.received_from)
+        self._journal.flush()
+
+
+class SimNode(StepExecutor):
+    """A node with a simulated disk and network, whose loads take time and occasionally fail."""
 
     def __init__(self, host: Host, harness: CacheHarness) -> None:
         self.host = host
         self.harness = harness
-        self.machine: Machine | None = None
-        self._memory: dict[str, Record] = {}
         self._replies: dict[int, Any] = {}
         # Steps that wait for a disk sync, each with the number of that sync.
         self._unsynced: deque[tuple[int, Step]] = deque()
         self._sync_count = 0
         self._loading: set[str] = set()  # Names of the timers that simulate store reads.
+        disk = _JournaledDisk(host.disk, harness.first_members(host.name))
+        settings = Settings(
+            host.name,
+            harness.capacity,
+            LEASE_MS,
+            resend_ms=40,
+            call_timeout_ms=2_000,
+            policy=harness.policy,
+        )
+        epoch = max(disk.epoch + 1, harness.min_epoch())
+        super().__init__(start_machine(settings, disk, self.now_ms, epoch), disk)
 
     @property
     def now_ms(self) -> float:
         return self.host.now_us() / 1000
 
     def start(self, disk: Disk) -> None:
-        """Recover from `disk` and create the machine."""
-        epoch = max(disk.get("epoch", 0) + 1, self.harness.min_epoch())
-        disk.put("epoch", epoch)
-        members = disk.get("members", self.harness.first_members(self.host.name))
-        applied, idempotency_rows = [], []
-        for entry in disk.log():
-            if isinstance(entry, Damaged):
-                break
-            if isinstance(entry, Placement):  # Logged by `_adopt`.
-                self._drop_foreign_keys(entry)
-                continue
-            if entry.record is not None:
-                self._memory[entry.key] = entry.record
-            if entry.source:
-                row = (entry.source, entry.floor, entry.operation_id, entry.outcome)
-                applied.append(row)
-            if entry.idempotency_key is not None and entry.outcome is not None:
-                idempotency_key = entry.idempotency_key
-                idempotency_rows.append(
-                    (
-                        idempotency_key.name,
-                        idempotency_key.fingerprint,
-                        entry.idempotency_expires_ms,
-                        entry.outcome,
-                    )
-                )
-        disk.truncate(sum(1 for entry in disk.log() if not isinstance(entry, Damaged)))
-        placement = Placement(list(members.names))
+        """Make the new epoch durable, and then greet the peers."""
+        disk.put("epoch", self.disk.epoch)
+        home = self.machine.placement.home
         self.harness.versions.recovered(
-            (key, record)
-            for key, record in self._memory.items()
-            if placement.home(key) == self.host.name
-        )
-        wait_ms = LEASE_MS if epoch > 1 else 0
-        self.machine = Machine(
-            Settings(
-                self.host.name,
-                self.harness.capacity,
-                LEASE_MS,
-                resend_ms=40,
-                call_timeout_ms=2_000,
-                policy=self.harness.policy,
-            ),
-            members,
-            epoch,
-            applied=applied,
-            idempotency_rows=idempotency_rows,
-            grants_from_ms=self.now_ms + wait_ms if wait_ms else 0.0,
-            received_from=disk.get("received_from", ()),
+            (key, record) for key, record in self.disk.records.items() if home(key) == self.name
         )
         if self.harness.fsync_always:
             self._sync_count += 1
@@ -153,37 +149,27 @@ class SimNode:
             self._announce_start()
 
     def _announce_start(self) -> None:
-        for peer in self.host.peers:
-            self._send(peer, Hello())
+        self.dispatch((peer, Hello()) for peer in self.host.peers)
         self._schedule_tick()
 
     # --- Inputs ---
 
     def on_message(self, source: str, message: tuple[int, Message]) -> None:
         """Handle a peer message, which is paired with its sender's epoch."""
-        step = self._new_step()
-        assert self.machine is not None
-        self.machine.receive(step, source, *message)
-        self._execute(step)
+        self.receive(source, *message)
 
     def on_timer(self, name: str) -> None:
-        """Complete a simulated store read, which occasionally fails, or run the core's timers."""
-        assert self.machine is not None
-        step = self._new_step()
-        if name.startswith("load "):
-            self._loading.discard(name)
-            key = name.removeprefix("load ")
-            if self.host.rng.random() < 0.03:
-                self.host.cover("loads_failed")
-                self.machine.load_failed(step, key, "the store is unavailable")
-            elif key not in self._memory and self.machine.membership.old_home_of(key):
-                self.host.cover("fetched_from_the_old_home")
-                self.machine.fetch_from_old_home(step, key)
-            else:
-                self.machine.loaded(step, key, self._memory.get(key))
+        """Complete a simulated store read, or run the core's timers."""
+        if name == "tick":
+            self.tick()
+            return
+        self._loading.discard(name)
+        key = name.removeprefix("load ")
+        if self.host.rng.random() < 0.03:
+            self.cover("loads_failed")
+            self.run(self.machine.load_failed, key, "the store is unavailable")
         else:
-            self.machine.tick(step)
-        self._execute(step)
+            self.load(key)
 
     def on_sync_done(self, token: int) -> None:
         if token == 1 and not self._unsynced:  # The first sync makes the new epoch durable.
@@ -193,17 +179,15 @@ class SimNode:
 
     def set_reachability(self, home: str, *, unreachable: bool) -> None:
         """Report `home` as reachable or unreachable, regardless of the actual network."""
-        assert self.machine is not None
-        step = self._new_step()
+        step = self.new_step()
         if unreachable:
             self.machine.cache.mark_home_unreachable(step, home, "no connection")
         else:
             self.machine.cache.mark_home_reachable(home)
-        self._execute(step)
+        self.execute(step)
 
     def set_write_block(self, reason: str) -> None:
         """Reject writes with `reason`, or accept them again if it is empty."""
-        assert self.machine is not None
         self.machine.directory.write_block_reason = reason
 
     def submit(
@@ -214,35 +198,39 @@ class SimNode:
         idempotency_key: IdempotencyKey | None = None,
     ) -> None:
         """Handle a client call as the HTTP handlers do."""
-        assert self.machine is not None
         members = self.machine.membership.members
-        if not members.version or self.host.name not in members.names:
+        if not members.version or self.name not in members.names:
             reply.resolve(Unavailable(True, "not a member"))
-            return
-        now_ms = self.now_ms
-        line = self.machine.cache.lookup(key, now_ms) if operation is None else None
-        if line is not None:
-            value = line.record.value
-            assert value is not None
-            reply.resolve(Found(value, line.record.version, "", True))
-            self.host.cover("hits")
-            return
-        step = self._new_step()
-        self._replies[self.machine.cache.submit(step, key, operation, idempotency_key)] = reply
-        self._execute(step)
+        elif operation is None and (hit := self.lookup(key, self.now_ms)):
+            reply.resolve(hit)
+            self.cover("hits")
+        else:
+            step = self.new_step()
+            self._replies[self.machine.cache.submit(step, key, operation, idempotency_key)] = reply
+            self.execute(step)
+
+    def request_membership_change(self, kind: str, name: str) -> None:
+        """Handle an operator's join or leave request."""
+        step, membership = self.new_step(), self.machine.membership
+        if kind == "join":
+            result = membership.join(step, name, name)
+        else:
+            result = membership.leave(step, name, lost=False)
+        self.cover(f"{kind}_{result}")
+        self.execute(step)
 
     # --- Effects ---
 
-    def _new_step(self) -> Step:
+    def new_step(self) -> Step:
         return Step(self.now_ms, self.host.wall_ms())
 
-    def _execute(self, step: Step) -> None:
-        """Log the writes of `step`, and release its other effects after the flush or sync."""
-        for entry in step.log:
-            self.host.disk.append(entry)
-            if entry.record is not None:
-                self._memory[entry.key] = entry.record
-                self.harness.versions.logged(entry.key, entry.record)
+    def log(self, entry: LogEntry) -> None:
+        super().log(entry)
+        if entry.record is not None:
+            self.harness.versions.logged(entry.key, entry.record)
+
+    def commit(self, step: Step) -> None:
+        """Release the effects of `step` after the flush or the sync of its writes."""
         if not self.harness.fsync_always:
             if step.log:
                 self.host.disk.flush()
@@ -257,108 +245,33 @@ class SimNode:
             self._release(step)
 
     def _release(self, step: Step) -> None:
-        """Execute all effects of `step` except its log writes."""
-        for target, message in step.send:
-            self._send(target, message)
-        for token, response in step.responses:
-            reply = self._replies.pop(token, None)
-            if reply is not None:
-                reply.resolve(response)
-        for key in step.load:
-            self._loading.add("load " + key)
-            self.host.set_timer("load " + key, self.host.rng.uniform(0.05, 1.0))
-        for target, request in step.hand_over:
-            self._send(target, self._handover_response(target, request))
-        for source, page in step.take_over:
-            self._take_over(source, page)
-        if step.adopt is not None:
-            self._adopt(step.adopt)
+        super().commit(step)
         self._schedule_tick()
 
-    # --- Membership changes ---
+    def send(self, target: str, message: Message) -> None:
+        self.host.send(target, (self.machine.epoch, message))
 
-    def _drop_foreign_keys(self, placement: Placement) -> None:
-        """Delete the keys of other homes, which would be stale if they moved back to this node."""
-        me = self.host.name
-        self._memory = {k: record for k, record in self._memory.items() if placement.home(k) == me}
+    def respond(self, token: int, response: Response) -> None:
+        if (reply := self._replies.pop(token, None)) is not None:
+            reply.resolve(response)
 
-    def _adopt(self, members: Members) -> None:
-        """Store `members` and switch to that list, unless it is not newer than the current one."""
-        assert self.machine is not None
-        old = self.machine.membership.members
-        if members.version <= old.version:
+    def add_job(self, lane: str, function: Callable[..., None], *args: Any) -> None:
+        if lane != LOAD:
+            function(*args)
             return
-        disk = self.host.disk
-        epoch = self.machine.epoch
-        needs_reset = self.machine.needs_new_epoch(members)
-        if needs_reset:
-            epoch += 1
-            disk.put("epoch", epoch)
-            placement = Placement(list(old.names))
-            disk.append(placement)
-            self._drop_foreign_keys(placement)
-        disk.put("members", members)
-        disk.put("received_from", ())
-        disk.flush()
-        self.host.cover("adopted")
-        if needs_reset:  # Cancel the pending loads, because they may return stale records.
-            for name in self._loading:
-                self.host.cancel_timer(name)
-            self._loading.clear()
-        step = self._new_step()
-        self.machine.adopt(step, members, epoch)
-        self._execute(step)
+        timer = f"load {args[0]}"
+        self._loading.add(timer)
+        self.host.set_timer(timer, self.host.rng.uniform(0.05, 1.0))
 
-    def _handover_response(self, target: str, request: RecordRequest | PageRequest) -> Message:
-        """Respond to a handover request, with two keys per page."""
-        assert self.machine is not None
-        if isinstance(request, RecordRequest):
-            return RecordResponse(request.version, request.key, self._memory.get(request.key))
-        home = self.machine.placement.home
-        keys = sorted(k for k in self._memory if home(k) == target and k > request.after)[:3]
-        rows = msgspec.msgpack.encode([(key, self._memory[key]) for key in keys[:2]])
-        return PageResponse(
-            request.version, request.after, rows, keys[1] if len(keys) > 2 else None
-        )
+    def cancel_loads(self) -> None:
+        for name in self._loading:
+            self.host.cancel_timer(name)
+        self._loading.clear()
 
-    def _take_over(self, source: str, page: PageResponse) -> None:
-        """Store a page of records that the old home, `source`, has handed over."""
-        assert self.machine is not None
-        for key, record in _page_decoder.decode(page.rows):
-            if key not in self._memory:  # An existing local record is newer, so keep it.
-                self._memory[key] = record
-                self.host.disk.append(LogEntry(key, record))
-                self.host.cover("handed_over")
-        if page.next_cursor is None:
-            self.host.disk.put("received_from", (*self.host.disk.get("received_from", ()), source))
-        self.host.disk.flush()
-        step = self._new_step()
-        self.machine.page_stored(step, source, page)
-        self._execute(step)
-
-    def request_membership_change(self, kind: str, name: str) -> None:
-        """Handle an operator's join or leave request."""
-        assert self.machine is not None
-        step = self._new_step()
-        membership = self.machine.membership
-        if kind == "join":
-            result = membership.join(step, name, name)
-        else:
-            result = membership.leave(step, name, lost=False)
-        self.host.cover(f"{kind}_{result}")
-        self._execute(step)
-
-    def _send(self, target: str, message: Message) -> None:
-        assert self.machine is not None
-        if target != self.host.name:
-            self.host.send(target, (self.machine.epoch, message))
-            return
-        step = self._new_step()
-        self.machine.receive(step, target, self.machine.epoch, message)
-        self._execute(step)
+    def cover(self, event: str, count: int = 1) -> None:
+        self.host.cover(event, count)
 
     def _schedule_tick(self) -> None:
-        assert self.machine is not None
         at_ms = self.machine.next_tick_ms()
         if at_ms < float("inf"):
             self.host.set_timer("tick", max(0.1, at_ms - self.now_ms))
@@ -570,15 +483,14 @@ class CacheHarness(Harness[SimNode]):
 
     def check(self, name: str) -> None:
         node = self.world.nodes.get(name)
-        if node is not None and node.machine is not None:
+        if node is not None:
             check_machine(node.machine)
-        check_cluster([(n.machine, n.now_ms) for n in self.world.nodes.values() if n.machine])
+        check_cluster([(n.machine, n.now_ms) for n in self.world.nodes.values()])
 
     def finish(self) -> None:
         for table in (self.lines, self.entries):
             self.world.coverage.update(table.hits)
         for node in self.world.nodes.values():
-            assert node.machine is not None
             for name in node.machine.counts.__slots__:
                 self.world.coverage.hit("count " + name, getattr(node.machine.counts, name))
             # Between correct nodes, every event must be in the transition tables.
@@ -646,14 +558,11 @@ class MembersHarness(CacheHarness):
 
     def finish(self) -> None:
         super().finish()
-        member_lists = {
-            n.machine.membership.members for n in self.world.nodes.values() if n.machine
-        }
+        member_lists = {node.machine.membership.members for node in self.world.nodes.values()}
         newest = max(member_lists, key=lambda members: members.version)
         self.world.coverage.hit("members_changed", newest.version > 3)
         assert not newest.previous, f"the membership change did not complete: {newest}"
         for node in self.world.nodes.values():
-            assert node.machine is not None
             if node.host.name in newest.names:
                 assert node.machine.membership.members == newest
                 self.world.coverage.hit("members_at_the_end")

@@ -8,8 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 from cache_support.invariants import check_cluster, check_machine
-from cache_support.replicated_node import DurabilityChecker, NodeDisk, ReplicatedNode
+from cache_support.replicated_node import DurabilityChecker, ReplicatedNode
 from cache_support.simulated_cluster import KEYS, LEASE_MS, NODES, CacheHarness
+from cache_support.step_executor import NodeDisk
 from mesi_cache.core.directory.write_sessions import cancel_operation
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import Message, Relay
@@ -100,7 +101,7 @@ class FailoverNode:
         if not members.version or self.host.name not in members.names:
             reply.resolve(Unavailable(True, "not a member"))
             return
-        result = self.node.submit(key, operation, idempotency_key, write_id)
+        result = self.node.start_call(key, operation, idempotency_key, write_id)
         if isinstance(result, Found):
             self.host.cover("hits")
             reply.resolve(result)
