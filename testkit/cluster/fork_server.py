@@ -31,6 +31,7 @@ from typing import Any
 PR_SET_PDEATHSIG = 1  # The prctl() option that sends a process a signal when its parent dies.
 # The node's stdout, its stderr, a pipe for its PID and exit code, and its network namespace.
 FDS_PER_REQUEST = 4
+SYS_PIDFD_OPEN = 434  # The number of this system call on x86 and ARM.
 
 
 def preload(program: str) -> None:
@@ -56,6 +57,14 @@ def enter_network_namespace(descriptor: int) -> None:
         return
     if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
         raise OSError(ctypes.get_errno(), "cannot enter the node's network namespace")
+
+
+def open_pidfd(pid: int) -> int:
+    """Call pidfd_open(2), which `os` lacks if Python was built for an old C library."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open failed")
+    return descriptor
 
 
 def serve(control: socket.socket) -> dict[str, Any]:
@@ -103,7 +112,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
             os.close(stderr_fd)
             os.close(namespace_fd)
             os.write(status_fd, b"%d\n" % pid)
-            pidfd = os.pidfd_open(pid)
+            pidfd = open_pidfd(pid)
             children[pidfd] = pid, status_fd
             poller.register(pidfd, select.POLLIN)
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
+from testkit.cluster.fork_server import open_pidfd
 from testkit.cluster.namespaces import CURRENT_NAMESPACE
 
 SERVER_SCRIPT: Final = Path(__file__).with_name("fork_server.py")
@@ -149,11 +150,13 @@ def start(
 
 
 def _is_supported() -> bool:
-    try:
-        os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError):
+    if sys.platform != "linux":
         return False
-    return sys.platform == "linux" and os.path.exists(CURRENT_NAMESPACE)
+    try:
+        os.close(open_pidfd(os.getpid()))
+    except OSError:
+        return False
+    return os.path.exists(CURRENT_NAMESPACE)
 
 
 @atexit.register
