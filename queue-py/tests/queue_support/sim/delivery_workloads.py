@@ -280,6 +280,8 @@ class DeadLetterWorkload(DeliveryWorkload):
 
     async def prepare(self) -> None:
         await self.configure(self.QUEUE, max_deliveries=1)
+        # The limit makes moves fail and be retried, even while no fault affects this queue.
+        await self.configure(self.DEAD_QUEUE, max_length=15)
 
     async def run(self) -> None:
         """Produce messages that all become dead letters, and redrive them repeatedly."""
@@ -295,6 +297,7 @@ class DeadLetterWorkload(DeliveryWorkload):
                 if status == 200:
                     self.coverage.hit("redriven", result["messages"])
             await asyncio.sleep(self.rng.uniform(0, 1))
+        await self.configure(self.DEAD_QUEUE, max_length=None)
 
     async def check(self) -> None:
         """Check that each message is in exactly one of the two queues."""

@@ -37,13 +37,15 @@ from message_queue.transport.peers import Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 from queue_support.isolated_node import intact_lifecycle
-from queue_support.sim.node_invariants import CHECK_INTERVAL, check_nodes
+from queue_support.sim.node_invariants import check_nodes
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 
 INITIAL_NODES: Final = 3
 WALL_MS: Final = 1_700_000_000_000
 CONNECT_DELAY_S: Final = (0.01, 0.2)
+CHECK_INTERVAL: Final = 40
+"""The number of event loop iterations between checks of the invariants."""
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from message_queue.node.node import QueueNode
 from queue_support.delivery_invariants import check as check_delivery
 from queue_support.replication_invariants import check_leaders, check_node
-
-CHECK_INTERVAL: Final = 40
-"""The number of event loop iterations between calls of `check_nodes`."""
 
 
 def check_nodes(running: Sequence[tuple[QueueNode, int]], *, is_thorough: bool) -> None:

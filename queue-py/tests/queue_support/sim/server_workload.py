@@ -25,7 +25,7 @@ from queue_support.sim.delivery_workloads import (
     TopicWorkload,
 )
 from queue_support.sim.liveness import QueueLiveness
-from queue_support.sim.node_invariants import CHECK_INTERVAL, check_nodes
+from queue_support.sim.node_invariants import check_nodes
 from queue_support.sim.servers import INITIAL_NODES, WAIT_LIMIT_S, Server, ServerCluster
 from testkit.checkers import total_queue
 from testkit.damage import Damage, apply_damage
@@ -46,8 +46,8 @@ SLOW_SYNC_S: Final = 0.03
 """After a sync that takes this long, the log moves its writes to the writer thread."""
 RELOAD_S: Final = 1.6
 """A node polls its tokens file every 0.5 s, and loads it once it has been stable for 0.4 s."""
-THOROUGH_CHECK_INTERVAL: Final = 50 * CHECK_INTERVAL
-"""A thorough check takes as long as about 70 iterations of the event loop."""
+CHECK_INTERVAL: Final = 100
+"""The number of event loop iterations between checks of the invariants."""
 FAULTS: Final = (
     "kill",
     "power_cut",
@@ -387,7 +387,7 @@ class ServerWorkload:
             for machine in self.members
             if machine.node is not None and machine.node.config.data_dir == machine.directory
         ]
-        is_thorough = self.loop.iterations % THOROUGH_CHECK_INTERVAL == 0
+        is_thorough = self.loop.iterations % (25 * CHECK_INTERVAL) == 0
         check_nodes([(node, monotonic_ms()) for node in nodes], is_thorough=is_thorough)
         for node in nodes:
             self.coverage.hit("retries_waiting", bool(node.router.retries))
