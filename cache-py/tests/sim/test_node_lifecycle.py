@@ -72,7 +72,7 @@ def test_start_that_an_earlier_release_recorded_reveals_an_old_copy(
 def test_empty_node_forms_no_cluster_beside_an_outdated_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without backups, the node would otherwise report all of its keys as absent."""
+    """A node that bootstrapped without backups would report all of its keys as absent."""
 
     async def script(cluster: Servers) -> None:
         _, member = await cluster.start(2)
