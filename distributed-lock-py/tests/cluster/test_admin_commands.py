@@ -144,7 +144,8 @@ async def test_removal_that_would_lose_the_majority_is_refused(tmp_path: Path) -
         table = (await lock_manager(cluster.urls, "members", "list")).stdout
         assert table.splitlines()[2].split()[:3] == ["node2", "2", "leader"]  # As in 0.4.0.
         cluster.kill(0)
-        assert (await lock_manager(cluster.urls, "members", "remove", "node3")).code == 1
+        result = await lock_manager(cluster.urls, "members", "remove", "node3")
+        assert (result.code, "--force" in result.stderr) == (1, True)
         reply = await cluster.request(1, "/admin/members", {"action": "remove", "id": "node3"})
         assert (reply.status, reply.json["nodes"]) == (409, ["node1"])
         assert (await lock_manager(cluster.urls, "members", "remove", "node1")).code == 0

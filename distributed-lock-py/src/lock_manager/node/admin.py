@@ -184,7 +184,8 @@ class AdminOperations:
                     "Removal would lose the majority",
                     status="majority",
                     nodes=[self._directory.name(each) or f"node {each}" for each in missing],
-                    detail="Start or remove the listed nodes first, or force the removal",
+                    detail="Start or remove the listed nodes first, or force the removal with "
+                    "--force or the field `force`",
                 )
             return self._core.remove(position)
 
