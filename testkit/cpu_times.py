@@ -54,13 +54,15 @@ class _Meter:
     def pytest_runtest_teardown(
         self, item: pytest.Item, nextitem: pytest.Item | None
     ) -> Generator[None]:
+        if nextitem is not None and nextitem.path == item.path:
+            return (yield)
+        # The last teardown is left out. It can close a browser, whose orphaned processes then take
+        # their CPU time out of the total.
+        item.user_properties.append((_PROPERTY, process_tree_cpu_s() - self._start_s))
         try:
             return (yield)
         finally:
-            if nextitem is None or nextitem.path != item.path:
-                end_s = process_tree_cpu_s()
-                item.user_properties.append((_PROPERTY, end_s - self._start_s))
-                self._start_s = end_s
+            self._start_s = process_tree_cpu_s()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         file = report.nodeid.partition("::")[0]
