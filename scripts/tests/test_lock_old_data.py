@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 
 from lock_manager import LockClient
-from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
+from scripts.tests.releases import install, main_file_of, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, Reply, until
-from testkit.releases import RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -22,19 +21,14 @@ ACQUIRE = {"lock_name": "a", "client_id": "ann", "request_id": "r"}
 WITHDRAW = {"client_id": "bob", "request_id": "never sent"}
 
 
-def extract(version: str, root: Path) -> Path:
-    (root / version).mkdir()
-    return extract_release(RELEASES[version], MAIN_FILES["lock"], root / version)
-
-
 @asynccontextmanager
 async def upgraded_without_node3(main_file: Path, root: Path) -> AsyncIterator[Cluster]:
     """Kill a cluster of 0.2.0 in which ann holds `a`, and start two nodes with `main_file`."""
-    async with service_cluster("lock", extract("0.2.0", root), root) as cluster:
+    async with service_cluster("lock", main_file_of("lock", "0.2.0"), root) as cluster:
         token = (await send(cluster, 0, "/acquire", ACQUIRE))["fencing_token"]
         for node in cluster.nodes:
             node.kill()
-            node.argv[1] = str(main_file)
+        install(cluster, main_file)
         for node in cluster.nodes[:2]:
             node.start()
         for index in (0, 1):
@@ -47,7 +41,7 @@ async def test_all_commands_are_available_and_reach_the_last_member(tmp_path: Pa
     async def has_caught_up() -> bool:
         return bool((await send(cluster, 2, "/status"))["locks"] == 2)
 
-    async with upgraded_without_node3(ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
+    async with upgraded_without_node3(main_file_of("lock"), tmp_path) as cluster:
         assert (await send(cluster, 0, "/withdraw", WITHDRAW))["status"] == "withdrawn"
         await send(cluster, 0, "/acquire", {"lock_name": "b", "client_id": "bob", "value": "v"})
         cluster.nodes[2].start()
@@ -66,7 +60,7 @@ async def test_client_and_command_work_while_0_5_0_rejects_new_commands(tmp_path
     async def read_waiters() -> list[object]:
         return (await send(cluster, 0, "/locks/a"))["waiters"]
 
-    async with upgraded_without_node3(extract("0.5.0", tmp_path), tmp_path) as cluster:
+    async with upgraded_without_node3(main_file_of("lock", "0.5.0"), tmp_path) as cluster:
         await until(is_withdraw_rejected, "the rejection of /withdraw")
         async with LockClient(cluster.urls[:2]) as client:
             lock = client.lock("a")
