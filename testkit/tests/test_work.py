@@ -1,0 +1,17 @@
+import pytest
+
+from testkit.sim.work import DATA_FACTOR, check_scaling, count_work
+
+
+def work_of(calls):
+    with count_work() as work:
+        for number in range(calls):
+            abs(number)
+    return work
+
+
+def test_linear_work_passes_and_quadratic_work_fails():
+    size = 50
+    check_scaling(work_of(size), work_of(DATA_FACTOR * size))
+    with pytest.raises(AssertionError, match="10 times the data took"):
+        check_scaling(work_of(size**2), work_of((DATA_FACTOR * size) ** 2))
