@@ -80,6 +80,10 @@ class FakeNode:
             if "forget" not in request.query():
                 request.respond(b'"waited"')
 
+        def refuse(request: Request) -> None:
+            query = request.query()
+            raise ApiError(int(query["status"]), query["error"], key="s3cret")
+
         def no_content(request: Request) -> None:
             request.respond(b"", 204)
 
@@ -100,6 +104,7 @@ class FakeNode:
             Route("GET", "/locks/{name}", lock, ""),
             Route("GET", "/slow", slow, "", None, waits=True),
             Route("GET", "/commit", slow, ""),  # Responds later, but waits for no event.
+            Route("GET", "/refuse", refuse, ""),
             Route("GET", "/broken", broken, ""),
             Route("GET", "/no_content", no_content, "", is_safe=False),
             Route("GET", "/coroutine", coroutine_handler, "", None, waits=True),

@@ -1,4 +1,4 @@
-"""Revocation, disconnects and shutdown work alike on all three request paths of the server."""
+"""Revocation, refusals, disconnects and shutdown work alike on all three request paths."""
 
 from __future__ import annotations
 
@@ -124,6 +124,19 @@ async def test_disconnect_notifies_a_waiting_handler_once(connect, target, metho
         getattr(client.writer, method)()
         await wait_until(lambda: node.disconnected and not server.transports)
         assert (len(node.disconnected), node.pending[0].is_open) == (1, False)
+
+
+async def test_first_refusal_of_each_kind_is_logged(connect, logged_limits):
+    refusals = [(429, "Full"), (507, "Full"), (413, "Large"), (503, "Too+many+waits"), (409, "No")]
+    async with connect() as (_, _, client):
+        for status, error in refusals * 2:
+            assert await client.request(f"/refuse?status={status}&error={error}") == status
+    assert logged_limits() == [
+        "refused a request with status 429: Full",
+        "refused a request with status 507: Full",
+        "refused a request with status 413: Large",
+        "refused a request with status 503: Too many waits",
+    ]
 
 
 async def test_shutdown_completes_the_request_in_flight(connect):

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
-from time import monotonic
 from typing import Any
 
 from lock_manager.api.errors import NotLeaderError, redirect_to_leader
@@ -13,10 +11,7 @@ from lock_manager.vendor.nodekit.config.nat import Nat
 from lock_manager.vendor.nodekit.http.application import run_handler
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
-from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder, wants_forwarding
-
-log = logging.getLogger(__name__)
 
 AsyncHandler = Callable[[Request], Coroutine[Any, Any, None]]
 _WAITING_PATHS = ("/acquire", "/watch")
@@ -29,22 +24,15 @@ class WaiterLimit:
     Waiters must not use up all connections, because holders need one to release their locks.
     """
 
-    __slots__ = ("_rate_limiter", "limit", "waiting")
+    __slots__ = ("limit", "waiting")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.waiting = 0
-        self._rate_limiter = RateLimitedLogger()
 
     def check(self) -> None:
         """Raise `ApiError` (503) if no further request may wait."""
         if self.waiting >= self.limit:
-            message = (
-                f"rejecting clients: {self.limit} are already waiting,"
-                " which is the most that the file descriptor limit allows"
-            )
-            if (text := self._rate_limiter.filter(message, monotonic())) is not None:
-                log.warning("%s", text)
             raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
 
 
