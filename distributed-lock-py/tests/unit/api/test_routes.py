@@ -28,6 +28,8 @@ from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.auth import COMMON_RIGHTS, Token, Tokens
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
+from lock_manager.vendor.nodekit.observability import request_log
+from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 from testkit.cluster import waiting
 
 PLAIN_HEADERS = b"Host: x\r\nX-Request-Id: r-1\r\n"
@@ -246,7 +248,10 @@ async def test_disconnect_abandons_wait() -> None:
         assert node.abandoned == [node.waiting[0][0]]
 
 
-async def test_waiter_limit_does_not_block_releases(caplog: pytest.LogCaptureFixture) -> None:
+async def test_waiter_limit_does_not_block_releases(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(request_log, "_recent_limits", RateLimitedLogger())
     node = FakeNode()
     async with serving(node, max_waiting=3) as server:
         waiting = [await server.connect() for _ in range(3)]
@@ -256,7 +261,7 @@ async def test_waiter_limit_does_not_block_releases(caplog: pytest.LogCaptureFix
         extra_connection = await server.connect()
         status, _, body = await extra_connection.request(post("/acquire", lock_body("wait")))
         assert (status, body["error"]) == (503, "Too many clients are waiting")
-        assert "rejecting clients: 3 are already waiting" in caplog.text
+        assert "status 503: Too many clients are waiting" in caplog.text
         assert (await extra_connection.request(post("/acquire", lock_body("free", wait_ms=0))))[
             0
         ] == 200
