@@ -38,7 +38,7 @@ class Condition(Struct, frozen=True):
     scans: int = 0
     """How often the test may read a whole string, however long it is."""
     is_costly: bool = False
-    """Whether even a header with a single value is charged to the budget (`cidr`, `wildcard`)."""
+    """Whether even a header with a single value needs a cost estimate (`cidr`, `wildcard`)."""
     parts: tuple[Condition, ...] = ()
     """The conditions that `test` combines, if any. A costly match runs them one at a time."""
     is_exclusion: bool = False

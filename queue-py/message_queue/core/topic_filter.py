@@ -42,8 +42,6 @@ The decoder's own limit depends on the Python version and on the depth of the ca
 """
 MAX_FILTER_BYTES: Final = 32 << 10
 """The limit on a filter's JSON text. Every election transfers all filters of the partition."""
-MAX_STEPS: Final = 300_000
-"""The size of a `Budget`. Matching blocks the event loop, which must renew leader leases."""
 CHARS_PER_STEP: Final = 16
 _VISIT_STEPS: Final = 4
 """The cost of looking up a field, without that of its conditions."""
@@ -56,33 +54,10 @@ _DEPTH_CHANGES: Final = dict(zip(b"[]{}", (1, -1, 1, -1), strict=True))
 _decoder: Final = msgspec.json.Decoder(float_hook=float)  # The hook turns 1e999 into infinity.
 _T = TypeVar("_T")
 Steps = Generator[int, None, _T]
-"""A computation that yields the cost of each piece of work first, so its caller can pause it."""
+"""A computation that yields the cost of each piece of work first, so its caller can pause it.
 
-
-class BudgetExceededError(Exception):
-    """Matching would take more than `MAX_STEPS`."""
-
-
-class Budget:
-    """The steps that are left for matching one publish, or for one deferred match.
-
-    Only the work that grows with the size of a message counts: matching bodies, the elements of
-    lists, and searches in strings. The limits on conditions and subscriptions bound the rest.
-    """
-
-    def __init__(self) -> None:
-        self._steps = MAX_STEPS
-
-    @property
-    def spent(self) -> int:
-        """The steps that have been used, which are at most `MAX_STEPS`."""
-        return MAX_STEPS - max(0, self._steps)
-
-    def spend(self, steps: int) -> None:
-        """Deduct the cost of work that is about to start, or raise `BudgetExceededError`."""
-        self._steps -= steps
-        if self._steps < 0:
-            raise BudgetExceededError
+The unit is the *step*, which is the cost of comparing two short strings.
+"""
 
 
 class Candidate:
@@ -164,15 +139,8 @@ class Filter:
     def __init__(self, policy: _Policy, is_for_body: bool) -> None:
         self._policy = policy
         self._is_for_body = is_for_body
-
-    def matches(self, message: Candidate, budget: Budget) -> bool:
-        """Return whether a message passes the filter, or raise `BudgetExceededError`."""
-        match = self.start(message)
-        try:
-            while True:
-                budget.spend(next(match))
-        except StopIteration as end:
-            return bool(end.value)
+        self.base_steps = _VISIT_STEPS + policy.condition_count
+        """The cost of a match apart from what it yields, which grows with the message."""
 
     def start(self, message: Candidate) -> Steps[bool]:
         """Return a match that the caller can run in several parts."""

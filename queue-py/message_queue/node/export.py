@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -29,13 +28,11 @@ from message_queue.core.operations import (
     TopicPosition,
 )
 from message_queue.node.dead_letters import MovingLeader
-from message_queue.node.deferred_matching import MatchingSlice
 from message_queue.node.fanout import Fanout
 from message_queue.storage.store import Store
 
 PAGE_BYTES: Final = 1 << 20
-MATCH_WAIT_S: Final = 0.25
-"""How long a page waits for a long match. The next page repeats that copy."""
+PAGE_TIME_S: Final = 0.25
 _json = msgspec.json.Encoder()
 
 
@@ -66,11 +63,11 @@ class _Item(NamedTuple):
 
     lsn: int
     record: MessageRecord | None
-    """None if the message has expired, or if a deferred match has rejected the copy."""
+    """None if the message has expired."""
     source: TopicPosition | None = None
     """The position of a pending copy, or None for a message in a queue."""
-    wait_for_match: Callable[[], Awaitable[None]] | None = None
-    """Set if the copy needs a long match. The page must then end before this item."""
+    is_match: Callable[[], Awaitable[bool]] | None = None
+    """For a pending copy, returns whether its queue receives it (see `Fanout.receives`)."""
 
 
 async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
@@ -91,21 +88,17 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     position, after_queue = lsn_from_wire(op.after), op.after_queue
     size = 0
     copies: dict[int, TopicPosition] = {}
-    matching = MatchingSlice()
-    for lsn, record, source, wait_for_match in _page_items(leader, op, puts, matching):
-        if wait_for_match is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(MATCH_WAIT_S):
-                    await wait_for_match()
-            break
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + PAGE_TIME_S
+    for lsn, record, source, is_match in _page_items(leader, op, puts):
         position, after_queue = (lsn - 1, source.queue) if source else (lsn, "")
-        if record is not None:
+        if record is not None and (is_match is None or await is_match()):
             if source is not None:
                 copies[len(records)] = source
             records.append(_json.encode(record))
             size += len(records[-1])
         # Headers and a topic's copies are known only after the read.
-        if size > PAGE_BYTES or matching.is_full:
+        if size > PAGE_BYTES or loop.time() > deadline_s:
             break
     else:
         position, after_queue = lsns[-1] if lsns else upto, ""
@@ -116,10 +109,7 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
 
 
 def _page_items(
-    leader: ExportingLeader,
-    op: Export,
-    puts: Mapping[int, tuple[bytes, bytes]],
-    matching: MatchingSlice,
+    leader: ExportingLeader, op: Export, puts: Mapping[int, tuple[bytes, bytes]]
 ) -> Iterator[_Item]:
     """Yield the items in `puts`, except for the copies that the previous page contained."""
     unfinished_lsn = lsn_from_wire(op.after) + 1
@@ -131,7 +121,7 @@ def _page_items(
             continue
         if meta.queue.startswith(TOPIC_LOG_PREFIX):
             after_queue = op.after_queue if lsn == unfinished_lsn else ""
-            yield from _pending_copies(leader, lsn, meta, body, after_queue, matching)
+            yield from _pending_copies(leader, lsn, meta, body, after_queue)
         else:
             yield _Item(lsn, _message_record(leader, lsn, meta, body))
 
@@ -165,12 +155,7 @@ def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord
 
 
 def _pending_copies(
-    leader: ExportingLeader,
-    lsn: int,
-    meta: MessageMeta,
-    body: bytes,
-    after_queue: str,
-    matching: MatchingSlice,
+    leader: ExportingLeader, lsn: int, meta: MessageMeta, body: bytes, after_queue: str
 ) -> Iterator[_Item]:
     """Yield an item for each subscriber that lacks an entry of a topic's log."""
     topic = leader.fanout.topics.by_name.get(meta.queue.removeprefix(TOPIC_LOG_PREFIX))
@@ -180,18 +165,11 @@ def _pending_copies(
     for queue, subscriber in sorted(topic.subscribers.items()):
         if queue > after_queue and subscriber.position < lsn and logged.is_for(queue):
             record = None
-            copy = leader.fanout.copy_for(subscriber, topic, lsn, logged)
-            is_match = copy is not None and matching.matches(subscriber, lsn, logged)
-            if is_match is None:
-                wait = partial(leader.fanout.long_matcher.wait, topic, subscriber, lsn)
-                yield _Item(lsn, None, wait_for_match=wait)
-                return
-            if copy is not None and is_match:
+            if (copy := leader.fanout.copy_for(subscriber, topic, lsn, logged)) is not None:
                 copy = msgspec.structs.replace(copy, wall_ms=meta.wall_ms)
                 record = MessageRecord.of(queue, copy, leader.node.wall_ms(), pending=True)
-            yield _Item(
-                lsn, record, TopicPosition.of(queue, topic.name, leader.machine.lineage, lsn)
-            )
+            source = TopicPosition.of(queue, topic.name, leader.machine.lineage, lsn)
+            yield _Item(lsn, record, source, partial(leader.fanout.receives, subscriber, logged))
 
 
 def _message_record(

@@ -35,8 +35,9 @@ from message_queue.core.operations import (
     ResponseCallback,
     Transfer,
 )
+from message_queue.core.topic_filter import Candidate
 from message_queue.node.dead_letters import MovingLeader, next_pause_s
-from message_queue.node.deferred_matching import LongMatcher, MatchingNode
+from message_queue.node.publishing import MatchingNode
 from message_queue.node.transfer_slots import TransferSlots
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 
@@ -65,7 +66,6 @@ class Fanout:
 
     def __init__(self, leader: MovingLeader, node: MatchingNode) -> None:
         self.topics = PartitionTopics(leader.machine)
-        self.long_matcher = LongMatcher(leader, node)
         self._leader = leader
         self._node = node
         self._waiting: dict[str, deque[_WaitingPublish]] = {}
@@ -144,7 +144,7 @@ class Fanout:
             positions = [
                 subscriber.position
                 for subscriber in topic.subscribers.values()
-                if not (subscriber.is_stalled or subscriber.needs_matching)
+                if not subscriber.is_stalled
             ]
             self._respond_upto(
                 topic.name, min(positions, default=self._leader.machine.committed_lsn)
@@ -181,10 +181,6 @@ class Fanout:
         """Make one transfer and return its status, or return None if there is nothing to send."""
         if not self._has_work(topic, subscriber):
             return None
-        if subscriber.needs_matching:  # This holds no slot, for which other queues would wait.
-            long_lsn = await self._match_next(topic, subscriber)
-            if long_lsn is not None:
-                await self.long_matcher.wait(topic, subscriber, long_lsn)
         async with self._slots.for_queue(subscriber.queue):
             await asyncio.sleep(0)  # Skipping filtered messages must not block the event loop.
             if not self._has_work(topic, subscriber):
@@ -195,27 +191,6 @@ class Fanout:
                     return None
                 return await self._transfer(topic, subscriber, lsns)
 
-    async def _match_next(self, topic: Topic, subscriber: Subscriber) -> int | None:
-        """Run a slice of deferred matches. Return the first entry's LSN if its match is long."""
-        async with self._node.match_scheduler.take_turn() as matching:
-            if not self._has_work(topic, subscriber):
-                return None
-            lsns, _ = self._next_entries(topic, subscriber)
-            bodies = await self._leader.reader.backlog_bodies(lsns)
-            if bodies is None:
-                return None  # The transfer reads the same entries, and reports the failure.
-            subscriber.matches = {
-                lsn: result for lsn, result in subscriber.matches.items() if lsn >= lsns[0]
-            }
-            for lsn, body in zip(lsns, bodies, strict=True):
-                result = matching.matches(subscriber, lsn, logged_message_decoder.decode(body))
-                if result is None:  # Earlier entries are transferred before a long match starts.
-                    return lsn if lsn == lsns[0] else None
-                subscriber.matches[lsn] = result
-                if matching.is_full:
-                    break
-        return None
-
     def _has_work(self, topic: Topic, subscriber: Subscriber) -> bool:
         """Return whether a subscriber needs a transfer. Advance it if it has reached the end."""
         leader, log_name = self._leader, TOPIC_LOG_PREFIX + topic.name
@@ -224,8 +199,6 @@ class Fanout:
         if leader.machine.queues.table.backlog_spans_after(log_name, 0, subscriber.position, 1):
             return True
         subscriber.position = leader.machine.committed_lsn
-        subscriber.needs_matching = False
-        subscriber.matches.clear()
         return False
 
     def _next_entries(self, topic: Topic, subscriber: Subscriber) -> tuple[list[int], int]:
@@ -255,19 +228,17 @@ class Fanout:
             return 503
         copies: dict[int, NewMessage] = {}
         expired: list[int] = []
-        position, subscriber.needs_matching = subscriber.position, False
+        position = lsns[-1]
         for lsn, body in zip(lsns, bodies, strict=True):
             logged = logged_message_decoder.decode(body)
-            if logged.is_deferred_for(subscriber.queue) and lsn not in subscriber.matches:
-                subscriber.needs_matching = True
-                break
-            position = lsn
-            if not subscriber.matches.get(lsn, logged.is_for(subscriber.queue)):
+            if not await self.receives(subscriber, logged):
                 continue
             if (copy := self.copy_for(subscriber, topic, lsn, logged)) is None:
                 expired.append(lsn)
             else:
                 copies[lsn] = copy
+        if topic.subscribers.get(subscriber.queue) is not subscriber:
+            return 200  # `_has_work` ends the task.
         if copies:
             response = await self._node.execute(
                 Transfer(
@@ -291,6 +262,22 @@ class Fanout:
             DropReason.COPY_EXPIRED, topic, subscriber, bisect_right(expired, position)
         )
         return 200
+
+    async def receives(self, subscriber: Subscriber, logged: LoggedMessage) -> bool:
+        """Return whether a log entry is for a subscriber.
+
+        This waits only if release 0.5.0 stored the entry without matching the subscriber's filter.
+        """
+        message_filter, scheduler = subscriber.filter, self._node.match_scheduler
+        if message_filter is None or not logged.is_deferred_for(subscriber.queue):
+            return logged.is_for(subscriber.queue)
+        message = Candidate(logged.attributes or logged.message.headers, logged.message.body)
+        match = subscriber.match(message_filter, message)
+        while (is_match := scheduler.advance(match)) is None:
+            await scheduler.next_slice()
+        if subscriber.filter is not message_filter:
+            return await self.receives(subscriber, logged)
+        return is_match
 
     def copy_for(
         self, subscriber: Subscriber, topic: Topic, lsn: int, logged: LoggedMessage

@@ -40,6 +40,7 @@ from message_queue.core.operations import (
     ListTopics,
     NodeMessage,
     Operation,
+    Publish,
     Response,
     ResponseCallback,
 )
@@ -59,7 +60,6 @@ from message_queue.metrics import Metrics
 from message_queue.node.batching import Proposer
 from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
-from message_queue.node.deferred_matching import MatchScheduler
 from message_queue.node.disk_monitor import DiskMonitor
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer
@@ -71,6 +71,7 @@ from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.peer_table import PeerTable
+from message_queue.node.publishing import MatchScheduler
 from message_queue.node.recovery import build_replication_config, report_recovery, withdraw_copy
 from message_queue.node.routing import Router
 from message_queue.node.spare_buffer import SpareBuffer
@@ -556,8 +557,8 @@ class QueueNode:
         self.notify_change()
 
     def _on_responses_lost(self, position: int) -> None:
-        """Retry the consumes that wait for a peer. Other operations time out by themselves."""
-        self.router.forwards.abandon(position, lambda op: type(op) is Consume)
+        """End the consumes and publishes that wait for a peer, because their timeouts are long."""
+        self.router.forwards.abandon(position, lambda op: type(op) in (Consume, Publish))
 
     def _handle_silence(self) -> None:
         """Release the requests that depend on a silent peer or on a lost leader lease."""

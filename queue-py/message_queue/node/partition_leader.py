@@ -43,6 +43,7 @@ from message_queue.core.delivery.results import (
     Result,
 )
 from message_queue.core.delivery.revocations import Revocations
+from message_queue.core.delivery.topics import Matches
 from message_queue.core.messages import DiskState
 from message_queue.core.operations import (
     MAX_RESPONSE_BYTES,
@@ -79,12 +80,12 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover
-from message_queue.node.deferred_matching import MatchingNode
 from message_queue.node.drop_reporter import DropReporter
 from message_queue.node.export import export_page
 from message_queue.node.fanout import Fanout
 from message_queue.node.listing import ListingNode
 from message_queue.node.memory_budget import MemoryBudget
+from message_queue.node.publishing import MatchingNode, Publisher
 from message_queue.node.purging import Purger
 from message_queue.node.queue_keeper import QueueKeeper
 from message_queue.storage.disk_space import WriteBlockReason
@@ -162,14 +163,8 @@ class LeadingNode(MatchingNode, ListingNode, Protocol):
     def wall_ms(self) -> int:
         """Return the wall-clock time."""
 
-    def may_serve(self, partition: int) -> bool:
-        """Return whether the node currently holds the partition's leader lease."""
-
     def blocking_disk(self, partition: int) -> DiskState | None:
         """Return the state of a disk that keeps a partition from storing new messages, if any."""
-
-    def is_busy_storing(self, partition_bytes: int) -> bool:
-        """Return whether a partition that is storing `partition_bytes` must accept no more yet."""
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Report a new operation, and schedule a proposal of the leader's next batch."""
@@ -202,6 +197,7 @@ class PartitionLeader:
         self.metrics = metrics
         self.mover = DeadLetterMover(self, node)
         self.fanout = Fanout(self, node)
+        self._publisher = Publisher(self.partition, self.fanout.topics, node, self._store_publish)
         self._keeper = QueueKeeper(self, node, self.fanout.topics)
         self.inbox = TopicInbox(machine)
         self._purger = Purger(node, self.inbox, self._commit)
@@ -260,8 +256,10 @@ class PartitionLeader:
         elif isinstance(op, Extend):
             response = render(machine.extend(op, node.cluster_ms()))
         elif isinstance(op, Publish):
-            self._publish(op, done)
-            return None
+            if (rejection := self.fanout.topics.check_publish(op)) is None:
+                self._publisher.begin(op, done)
+                return None
+            response = render(rejection)
         elif isinstance(op, (Peek, Redrive, Export, ListQueues, ListTopics, ChangeRing)):
             node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
             return None
@@ -349,11 +347,8 @@ class PartitionLeader:
         self._wait_for_commit(token, partial(_resolve, future))
         return await future
 
-    def _publish(self, op: Publish, done: ResponseCallback) -> None:
-        if (rejection := self.fanout.topics.check_publish(op)) is not None:
-            done(render(rejection))
-            return
-        entries = self.fanout.topics.log_entries(op, self.node.cluster_ms())
+    def _store_publish(self, op: Publish, matches: Matches, done: ResponseCallback) -> None:
+        entries = self.fanout.topics.log_entries(op, matches, self.node.cluster_ms())
         if entries is None:
             done(render(NoSuchTopic(op.topic)))
             return
@@ -489,7 +484,8 @@ class PartitionLeader:
         return Response(200, b'{"released":%d}' % released)
 
     def end_polls(self) -> None:
-        """Return all waiting consumers to the router, because this node cannot serve them now."""
+        """Return waiting consumes and publishes to the router, because this node cannot serve."""
+        self._publisher.return_waiting()
         for poll in list(self._polls.values()):
             self._reply(poll, None)
 

@@ -7,8 +7,8 @@ the leader is briefly unable to serve, the operation has had no effect and enter
 retry queue. Retries run oldest first, and fail with 503 at their deadline. The router is
 callback-based, and its coroutines wrap the callback in a future.
 
-A client receives a response within two seconds, plus the `wait_ms` that it requested. Only a purge
-may take longer.
+A client receives a response within two seconds, plus the `wait_ms` that it requested. Only a purge,
+or a publish that waits for costly filters, may take longer.
 
 A producer that pipelines its requests still has its messages stored in order (guarantee 5 in
 `docs/guarantees.md`). An operation is *ordered* if `Router.begin` started it with forwarding
@@ -50,6 +50,7 @@ from message_queue.core.operations import (
     NodeMessage,
     Operation,
     Produce,
+    Publish,
     Purge,
     Response,
     ResponseCallback,
@@ -69,8 +70,11 @@ RESPONSE_TIMEOUT_S = 1.85
 """Total time allowed for a response, in addition to the client's `wait_ms`."""
 CLASSROOM_EXTRA_TIMEOUT_S = 8.0
 """Added to the timeout in classroom mode, where a forward and a commit alone take 1.6 seconds."""
-PURGE_TIMEOUT_S = 60.0
-"""How long to wait for a purge while its leader is unchanged. The leader reports stalls itself."""
+LONG_TIMEOUT_S = 60.0
+"""How long to wait for a purge or a publish while its leader is unchanged.
+
+The leader reports stalls itself.
+"""
 RETRY_S = 0.05
 ORDERED_RETRY_S = 0.01
 """The retry interval for ordered operations.
@@ -314,7 +318,7 @@ class Router:
 
         if order:
             self._relayed[key] = position, in_flight + 1
-        timeout_s = PURGE_TIMEOUT_S if type(op) is Purge else RESPONSE_TIMEOUT_S
+        timeout_s = LONG_TIMEOUT_S if type(op) in (Purge, Publish) else RESPONSE_TIMEOUT_S
         timer = self._loop.call_later(timeout_s + self._extra_timeout_s, expire)
         cancel = self.forwards.begin(position, op, finish, order, relayed_for=sender)
         return None
@@ -358,21 +362,27 @@ class Router:
         pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
 
     def _expire(self, pending: PendingOperation) -> None:
-        """Fail an operation that has timed out, unless it is a purge that may continue."""
-        # A route can lapse briefly on a node that is busy catching up. Even after a new leader has
-        # appeared, the old leader's response may still be on its way.
-        now_s = self._loop.time()
-        if self._node.leader(pending.partition) in (pending.leader, None):
-            pending.leader_seen_s = now_s
-        if (
-            type(pending.op) is Purge
-            and now_s <= pending.leader_seen_s + RESPONSE_TIMEOUT_S
-            and now_s < pending.started_s + PURGE_TIMEOUT_S
-        ):
+        """Fail an operation that has timed out, unless it may continue."""
+        if self._may_continue(pending) and self._loop.time() < pending.started_s + LONG_TIMEOUT_S:
             pending.timer = self._loop.call_later(RETRY_S, self._expire, pending)
             return
         pending.reply(_TIMED_OUT if pending.leader_deadline_s else NO_RESPONSE)
         pending.cancel()
+
+    def _may_continue(self, pending: PendingOperation) -> bool:
+        """Return whether an overdue operation is a publish or purge that may still be running."""
+        node, now_s = self._node, self._loop.time()
+        leader = node.leader(pending.partition)
+        if type(pending.op) is Publish:
+            is_reachable = leader is not None and leader not in node.peers.silent
+            return leader == pending.leader and (
+                is_reachable or node.find_relay(pending.partition) is not None
+            )
+        # A route can lapse briefly on a node that is busy catching up. Even after a new leader has
+        # appeared, the old leader's response may still be on its way.
+        if leader in (pending.leader, None):
+            pending.leader_seen_s = now_s
+        return type(pending.op) is Purge and now_s <= pending.leader_seen_s + RESPONSE_TIMEOUT_S
 
     def on_forward_finished(self, pending: PendingOperation, position: int, rejected: bool) -> None:
         """Record that an ordered operation is no longer in flight to the node at `position`."""

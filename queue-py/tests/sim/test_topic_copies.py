@@ -13,15 +13,19 @@ import msgspec
 import pytest
 
 from message_queue.core.backup_records import MessageRecord
+from message_queue.core.delivery.copies import SEPARATOR, LoggedMessage
+from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 from message_queue.core.delivery.results import Outcome
 from message_queue.core.operations import (
     DeleteTopic,
     Export,
     ExportPage,
     NewMessage,
+    Produce,
     Publication,
     Publish,
     Purge,
+    Response,
     ShowQueue,
     ShowTopic,
     Subscribe,
@@ -254,9 +258,9 @@ def test_deletion_does_not_examine_the_other_subscriptions(tmp_path: Path) -> No
     run_script(tmp_path, script, nodes=1)
 
 
-def test_costly_filter_affects_only_its_own_subscription(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("is_deferred", [False, True])
+def test_backup_and_transfer_select_the_same_copies(tmp_path: Path, is_deferred: bool) -> None:
+    """Deferred matches are those of the entries that release 0.5.0 has stored."""
     filters = {
         "costly": body_filter({"tags": [{"prefix": "x"}] * 150}),
         "by-body": body_filter({"n": [1, 3]}),
@@ -276,7 +280,19 @@ def test_costly_filter_affects_only_its_own_subscription(
             await cluster.configure(queue, max_length=1)
             await cluster.produce(queue, "filler")
             await cluster.call(Subscribe("ticks", queue, Subscription(document)))
-        await cluster.call(Publish("ticks", tuple(publications)))
+        if is_deferred:
+            targets = SEPARATOR.join(["", *filters, ""])
+            entries = [
+                LoggedMessage(targets, 0, item.message, None, "", targets, item.attributes)
+                for item in publications
+            ]
+            messages = tuple(NewMessage(msgspec.msgpack.encode(entry)) for entry in entries)
+            [owner], responses = cluster.machines, list[Response]()
+            op = Produce(TOPIC_LOG_PREFIX + "ticks", messages, batch=True)
+            owner.run(owner.node.begin, partition_of("ticks"), op, responses.append)
+            await cluster.until(lambda: responses)
+        else:
+            await cluster.call(Publish("ticks", tuple(publications)))
         cluster.power_cut()
         await cluster.start_all()
         page, saved = ExportPage([], 0, 0), {queue: [] for queue in filters}
@@ -291,31 +307,5 @@ def test_costly_filter_affects_only_its_own_subscription(
         await cluster.sleep(2)
         for queue, numbers in expected.items():
             assert [body["n"] for body in bodies(await cluster.consume(queue))[1:]] == numbers
-        assert any(record.name.endswith("deferred_matching") for record in caplog.records)
-
-    run_script(tmp_path, script, nodes=1)
-
-
-@pytest.mark.parametrize("unsubscribes", [False, True])
-def test_long_match_delays_no_other_queue_and_ends_with_its_filter(
-    tmp_path: Path, unsubscribes: bool
-) -> None:
-    costly = Subscription(body_filter({"tags": [{"prefix": "x"}] * 150}))
-    cheap = Subscription(body_filter({"n": [1]}))
-
-    async def script(cluster: ScriptedCluster) -> None:
-        await cluster.call(Subscribe("ticks", "costly", costly))
-        await cluster.call(Subscribe("ticks", "other", cheap))
-        await cluster.call(publish({"n": 1, "tags": [0] * 200_000}))  # This match takes 10 s.
-        assert len(await cluster.consume("other", wait_ms=500)) == 1
-        assert await cluster.consume("costly", wait_ms=200) == []
-        leader = cluster.roles("ticks")[0].node.leaders[partition_of("ticks")]
-        subscriber = leader.fanout.topics.subscriber("ticks", "costly")
-        assert subscriber.long_matches
-        await cluster.call(
-            Unsubscribe("ticks", "costly") if unsubscribes else Subscribe("ticks", "costly", cheap)
-        )
-        assert len(await cluster.consume("costly", wait_ms=500)) == (0 if unsubscribes else 1)
-        assert not subscriber.long_matches
 
     run_script(tmp_path, script, nodes=1)

@@ -47,9 +47,9 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
     provisional_id: str = ""
     """See `Publication.provisional_id`."""
     deferred: str = ""
-    """Those of `targets` whose filters have not been matched yet, in the same format."""
+    """Those of `targets` whose filters were not matched. Only release 0.5.0 wrote any."""
     attributes: bytes | None = None
-    """See `Publication.attributes`. They are stored only if a match is deferred."""
+    """The `Publication.attributes` for the filters of `deferred`."""
 
     def is_deferred_for(self, queue: str) -> bool:
         """Return whether the queue's filter must be matched before the queue receives a copy."""

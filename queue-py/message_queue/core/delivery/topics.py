@@ -23,7 +23,7 @@ that it rejects.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -52,7 +52,6 @@ from message_queue.core.operations import (
     ConfigureTopic,
     DeleteTopic,
     NewMessage,
-    Publication,
     Publish,
     Purge,
     ShowTopic,
@@ -61,13 +60,7 @@ from message_queue.core.operations import (
     Unsubscribe,
 )
 from message_queue.core.replication import SetDraft
-from message_queue.core.topic_filter import (
-    Budget,
-    BudgetExceededError,
-    Candidate,
-    Filter,
-    parse_filter,
-)
+from message_queue.core.topic_filter import CHARS_PER_STEP, Candidate, Filter, Steps, parse_filter
 
 TOPIC_PREFIX: Final = "topic/"
 """The key prefix of a topic's attributes. Its subscriptions add `SEPARATOR` and the queue."""
@@ -77,8 +70,10 @@ MAX_SUBSCRIPTIONS: Final = 1000
 MAX_COPIES: Final = 100_000
 """The limit on one publish's messages times its topic's subscriptions.
 
-Matching filters blocks the event loop, and each entry stores the names of its targets.
+Each entry stores the names of its targets.
 """
+Matches = dict[Filter, set[int]]
+"""For each filter, the positions of the matching messages in a publish."""
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 
@@ -105,7 +100,7 @@ class Subscriber(Struct, eq=False):
     queue: str
     options: Subscription
     filter: Filter | None
-    """The compiled filter, or None if the queue receives every message."""
+    """The compiled filter, or None if the queue receives every message or has unsubscribed."""
     since: int
     """The partition's last LSN when the subscription was created. Only later messages match."""
     position: int
@@ -114,17 +109,25 @@ class Subscriber(Struct, eq=False):
     """Whether a task is transferring messages. At most one does, which preserves their order."""
     is_stalled: bool = False
     """Whether the last transfer failed, for example because the queue is full."""
-    needs_matching: bool = False
-    """Whether the last transfer stopped at a deferred match that is not in `matches`."""
-    matches: dict[int, bool] = {}
-    """The known results of deferred matches, by LSN. Those up to `position` are obsolete."""
-    long_matches: set[int] = set()
-    """The LSNs for which a long match is running. See `node/deferred_matching.py`."""
+    match_steps: int = 0
+    """The total cost of the current filter's matches, by which the log names a costly one."""
 
     @property
     def is_kept(self) -> bool:
         """Whether the queue was made permanent, so that only a deletion removes it."""
         return KEPT_KEY in self.options.attributes
+
+    def match(self, message_filter: Filter, message: Candidate) -> Steps[bool]:
+        """Match a message. Give up and return False once the subscriber has another filter."""
+        match, steps = message_filter.start(message), message_filter.base_steps
+        try:
+            while self.filter is message_filter:
+                self.match_steps += steps
+                yield steps
+                steps = next(match)
+        except StopIteration as end:
+            return bool(end.value)
+        return False
 
 
 class Topic(Struct, eq=False):
@@ -185,7 +188,7 @@ class PartitionTopics:
         subscriber = topic.subscribers.setdefault(
             queue, Subscriber(queue, options, message_filter, stored.since, stored.since)
         )
-        subscriber.options, subscriber.filter = options, message_filter
+        subscriber.options, subscriber.filter, subscriber.match_steps = options, message_filter, 0
 
     # Changes
 
@@ -200,6 +203,10 @@ class PartitionTopics:
     def subscriber(self, topic: str, queue: str) -> Subscriber | None:
         """Return a queue's committed subscription to a topic, if any."""
         return self.by_name[topic].subscribers.get(queue) if topic in self.by_name else None
+
+    def subscribers(self, topic: str) -> Collection[Subscriber]:
+        """Return the committed subscriptions of a topic, which need not exist."""
+        return self.by_name[topic].subscribers.values() if topic in self.by_name else ()
 
     def is_changing(self, topic: str, queue: str) -> bool:
         """Return whether a subscription has an uncommitted change."""
@@ -243,6 +250,7 @@ class PartitionTopics:
         def remove() -> None:
             topic = self.by_name.get(op.topic)
             if topic is not None and (subscriber := topic.subscribers.pop(op.queue, None)):
+                subscriber.filter = None  # This ends its running match.
                 pending = self.pending(topic, subscriber)
                 self._machine.record_drop(
                     Drop(DropReason.UNSUBSCRIBED, op.queue, pending, op.topic)
@@ -301,24 +309,50 @@ class PartitionTopics:
         )
         return InvalidField(field="messages", detail=detail)
 
-    def log_entries(self, op: Publish, now_ms: int) -> list[LogEntry] | None:
-        """Return the entry for each message that has a subscriber, or None if there is no topic."""
+    def match(self, op: Publish) -> Steps[Matches]:
+        """Match a publish against its topic's filters.
+
+        Subscriptions can change while the match is paused, so further rounds cover the new filters.
+        The result has every filter that the topic has when the match returns.
+        """
+        matches: Matches = {}
+        while undecided := {
+            subscriber.filter: subscriber
+            for subscriber in self.subscribers(op.topic)
+            if subscriber.filter is not None and subscriber.filter not in matches
+        }:
+            matches |= {message_filter: set() for message_filter in undecided}
+            for position, publication in enumerate(op.messages):
+                message = publication.message
+                candidate = Candidate(publication.attributes or message.headers, message.body)
+                yield candidate.size_bytes // CHARS_PER_STEP  # The cost of decoding it.
+                for message_filter, subscriber in undecided.items():
+                    if (yield from subscriber.match(message_filter, candidate)):
+                        matches[message_filter].add(position)
+        return matches
+
+    def log_entries(self, op: Publish, matches: Matches, now_ms: int) -> list[LogEntry] | None:
+        """Return the entry for each message that has a subscriber, or None if there is no topic.
+
+        No subscription may have changed since `match` returned `matches`.
+        """
         topic = self.by_name.get(op.topic)
         if topic is None:
             return None
         entries: list[LogEntry] = []
-        budget = Budget()
         for position, publication in enumerate(op.messages):
-            queues, deferred = _match(topic, publication, budget)
+            queues = [
+                queue
+                for queue, subscriber in topic.subscribers.items()
+                if subscriber.filter is None or position in matches[subscriber.filter]
+            ]
             if queues:
                 logged = LoggedMessage(
-                    _join(queues),
+                    SEPARATOR.join(["", *queues, ""]),
                     now_ms,
                     publication.message,
                     publication.envelope,
                     publication.provisional_id,
-                    _join(deferred),
-                    publication.attributes if deferred else None,
                 )
                 entry = NewMessage(_msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
                 entries.append(LogEntry(entry, len(queues), publication.provisional_id, position))
@@ -359,25 +393,3 @@ class PartitionTopics:
 
 def _key(topic: str, queue: str = "") -> str:
     return f"{TOPIC_PREFIX}{topic}{SEPARATOR}{queue}" if queue else TOPIC_PREFIX + topic
-
-
-def _join(queues: Sequence[str]) -> str:
-    return SEPARATOR.join(["", *queues, ""]) if queues else ""
-
-
-def _match(topic: Topic, publication: Publication, budget: Budget) -> tuple[list[str], list[str]]:
-    """Return the queues that may receive a message, and those of them whose match is deferred."""
-    subscribers = topic.subscribers.values()
-    if all(subscriber.filter is None for subscriber in subscribers):
-        return list(topic.subscribers), []
-    message = publication.message
-    candidate = Candidate(publication.attributes or message.headers, message.body)
-    matched: list[str] = []
-    deferred: list[str] = []
-    for subscriber in subscribers:
-        try:
-            if subscriber.filter is None or subscriber.filter.matches(candidate, budget):
-                matched.append(subscriber.queue)
-        except BudgetExceededError:
-            deferred.append(subscriber.queue)
-    return matched + deferred, deferred

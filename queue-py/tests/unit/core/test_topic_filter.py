@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from message_queue.core.topic_filter import (
     MAX_BODY_DEPTH,
-    MAX_STEPS,
-    Budget,
-    BudgetExceededError,
     Candidate,
     body_filter,
     parse_filter,
 )
+from message_queue.node.publishing import SLICE_STEPS
+
+
+def run_match(document: object, headers: object, body: object) -> tuple[bool, list[int]]:
+    """Return the result of a match, and the cost of each of its pieces."""
+    message = Candidate(json.dumps(headers).encode(), json.dumps(body).encode())
+    match, costs = parse_filter(document).start(message), []
+    try:
+        while True:
+            costs.append(next(match))
+    except StopIteration as end:
+        return end.value, costs
 
 
 def matches(document: object, headers: object = None, body: object = None) -> bool:
-    message = Candidate(json.dumps(headers).encode(), json.dumps(body).encode())
-    return parse_filter(document).matches(message, Budget())
+    return run_match(document, headers, body)[0]
 
 
 def nest(value: object, depth: int) -> Any:
@@ -129,14 +136,13 @@ def test_header_may_have_the_name_that_marks_a_body_filter() -> None:
 @pytest.mark.parametrize(
     ("document", "fields"),
     [
-        ({"h": [{"prefix": "b"}] * 100}, {"h": ["a"] * (MAX_STEPS // 100)}),
-        ({"h": [{"wildcard": "*b*"}] * 100}, {"h": "a" * (MAX_STEPS // 5)}),
-        (body_filter({"$or": [{"h": {"i": [1]}}] * 100}), {"h": [{}] * (MAX_STEPS // 100)}),
+        ({"h": [{"prefix": "b"}] * 100}, {"h": ["a"] * 3000}),
+        ({"h": [{"wildcard": "*b*"}] * 100}, {"h": "a" * 60_000}),
+        (body_filter({"$or": [{"h": {"i": [1]}}] * 100}), {"h": [{}] * 3000}),
     ],
 )
-def test_matching_stops_at_the_budget(document: object, fields: object) -> None:
-    with pytest.raises(BudgetExceededError):
-        matches(document, fields, fields)
+def test_cost_grows_with_the_message(document: object, fields: object) -> None:
+    assert sum(run_match(document, fields, fields)[1]) > 10 * SLICE_STEPS
 
 
 @pytest.mark.parametrize(
@@ -151,17 +157,15 @@ def test_matching_stops_at_the_budget(document: object, fields: object) -> None:
     ],
 )
 def test_costly_match_can_pause_often(conditions: object, value: object, expected: bool) -> None:
-    def run() -> Iterator[int]:
-        message = Candidate(json.dumps({"h": value}).encode(), b"0")
-        result = yield from parse_filter({"h": conditions}).start(message)
-        assert result is expected
-
-    costs = list(run())
-    assert 10 * max(costs) < MAX_STEPS < sum(costs)
+    result, costs = run_match({"h": conditions}, {"h": value}, 0)
+    assert result is expected
+    assert max(costs) < SLICE_STEPS < sum(costs) / 10
 
 
-def test_number_of_constants_does_not_count_toward_the_budget() -> None:
-    assert matches({"h": list(range(150))}, {"h": [-1] * (MAX_STEPS // 100) + [149]})
+def test_number_of_constants_does_not_affect_the_cost() -> None:
+    result, costs = run_match({"h": list(range(150))}, {"h": [-1] * 3000 + [149]}, 0)
+    assert result
+    assert sum(costs) < SLICE_STEPS
 
 
 @pytest.mark.parametrize(
