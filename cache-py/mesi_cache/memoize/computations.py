@@ -231,14 +231,15 @@ class Computations:
             await self._release_claim(key, version)
             raise
         stored = b'{"generation":%s,%s' % (_encode(call.generation), result[1:])
+        reason = f"{len(stored)} bytes exceed the fixed limit of {MAX_RESULT_BYTES}"
         if len(stored) <= MAX_RESULT_BYTES:
             try:
                 await self._try_replace(key, version, stored, call.ttl_ms / 1000)
             except ValueTooLarge as e:  # A client is also subject to the node's --max_body_bytes.
-                log.debug("%s: %s", label_key(key), e)
+                reason = str(e)
             else:
                 return result
-        log.warning("%s: a result of %d bytes is too large to cache", label_key(key), len(stored))
+        log.warning("%s: the result is too large to cache: %s", label_key(key), reason)
         await self._release_claim(key, version)
         return result
 

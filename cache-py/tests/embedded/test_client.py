@@ -141,3 +141,14 @@ async def test_requests_go_to_the_home(tmp_path: Path, host: str) -> None:
             return all(node.held(key) for node, key in zip(cluster, keys, strict=True))
 
         await until(is_written_at_home, "each write goes to its key's home")
+
+
+async def test_warning_about_a_large_memoized_result_names_the_limit(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def load() -> str:
+        return "x" * 2000
+
+    async with nodes(1, tmp_path, max_body_bytes=1024) as (node,), CacheClient(node.url) as cache:
+        assert await cache.memoize(prefix="large")(load)() == await load()
+    assert "--max_body_bytes=1024" in caplog.text
