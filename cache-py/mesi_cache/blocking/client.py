@@ -15,6 +15,7 @@ from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.operations import CacheOperations
 from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.blocking import Blocking, signature_of
+from mesi_cache.vendor.nodekit.client.messages import Safety
 from mesi_cache.vendor.nodekit.client.settings import SharedUrls
 from mesi_cache.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
 from mesi_cache.vendor.nodekit.client.transport import Transport
@@ -98,9 +99,15 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     def _home(self, key: str) -> str:
         return self._socket_client._cluster.router.home(check_key(key))
 
-    def _stop_waiting_for_restarts(self) -> None:
-        """Make calls fail immediately if every node refuses the connection."""
-        self._socket_client._cluster.waits_for_restart = False
+    def _configure_for_web_backend(self, *, waits_for_restart: bool) -> None:
+        """Make `clear` fail over, and set whether calls wait while all nodes refuse connections.
+
+        For a web cache, a late duplicate of `/clear` only causes misses, whereas a skipped request
+        causes stale reads. It is therefore repeated like a read, which happens only after a node
+        has failed. An idempotent request would also be resent to a node that is still working.
+        """
+        self._socket_client._clear_safety = Safety.READ
+        self._socket_client._cluster.waits_for_restart = waits_for_restart
 
     def _result_source(self) -> ResultSource:
         return self._source

@@ -54,8 +54,7 @@ def get_client(
     clients = _clients.setdefault((tuple(addresses), waits_for_restart), [])
     if all(shared.arguments != arguments for shared in clients):
         client = CacheClient(addresses or None, **arguments)
-        if not waits_for_restart:
-            client._stop_waiting_for_restarts()
+        client._configure_for_web_backend(waits_for_restart=waits_for_restart)
         clients.append(SharedCache(arguments, client, OutageGuard(client)))
     # Threads that start together may each add a client. All of them use the first one, so the
     # others never connect.

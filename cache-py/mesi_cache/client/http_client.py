@@ -107,6 +107,8 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         if capacity:
             self._codec = LocalValueCodec(serializer)
         self._memoize_cache = _MemoizeCache(self._cluster, self._reader)
+        # A duplicate of `/clear` that arrived late would delete values written after the call.
+        self._clear_safety = Safety.ONCE
 
     def _create_transport(self) -> Transport:
         return AsyncioTransport()
@@ -185,14 +187,14 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         deleted = 0
         cursor: str | None = ""
         while cursor is not None:
-            # A duplicate that arrived late would delete values that were written after the call.
             body = encode_json({"prefix": prefix, "cursor": cursor})
-            request = Request("POST", "/clear", Safety.ONCE, body, wait_s=CLEAR_STEP_TIMEOUT_S)
+            request = Request(
+                "POST", "/clear", self._clear_safety, body, wait_s=CLEAR_STEP_TIMEOUT_S
+            )
             row = await self._cluster.send_to_any_node(request)
             if row.definite is not None:
-                raise CacheUnavailable(
-                    Unavailable(row.definite and not deleted, row.reason), prefix
-                )
+                is_definite = row.definite and not deleted and self._clear_safety is Safety.ONCE
+                raise CacheUnavailable(Unavailable(is_definite, row.reason), prefix)
             deleted, cursor = deleted + row.deleted, row.next
         return deleted
 
