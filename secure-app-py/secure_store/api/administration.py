@@ -80,16 +80,8 @@ async def put_policy(context: RequestContext) -> Response:
     body = read_json(context, _policy_decoder, check_nested_keys=True)
     validate(body.rules, check_rules, "rules")
     access.require(context, "admin", "policies")
-    _reject_lockout(context, role, body.rules)
-    warnings = []
-    if role in context.service.view.policies.file_roles:
-        warnings.append(
-            f"this policy overrides the role {role!r} in the policies file, so changes to that "
-            f"file have no effect on the role until you run `policy delete {role}`"
-        )
-    response_body = _encode(PolicyPut("ok", role, warnings or msgspec.UNSET))
-    return await write(
-        context, (AddOp(PutPolicy.from_rules(role, body.rules)),), lambda _: response_body
+    return await _change_policy(
+        context, role, body.rules, AddOp(PutPolicy.from_rules(role, body.rules))
     )
 
 
@@ -98,16 +90,36 @@ async def delete_policy(context: RequestContext) -> Response:
     role = _role_from_path(context)
     access.require(context, "admin", "policies")
     access.require_primary(context.service)  # The nodes' policies files may differ.
-    _reject_lockout(context, role, context.service.view.policies.base_rules(role))
-    response_body = _encode(PolicyPut("ok", role))
+    rules = context.service.view.policies.base_rules(role)
     try:
-        return await write(context, (DeletePolicyOp(role),), lambda _: response_body)
+        return await _change_policy(context, role, rules, DeletePolicyOp(role))
     except OperationFailedError:
         detail = (
             f"the role {role!r} has no stored policy. Built-in roles and those in the policies "
             "file cannot be deleted through the API"
         )
         raise ApiError(404, "Role not found", detail=detail) from None
+
+
+async def _change_policy(
+    context: RequestContext, role: str, rules: tuple[Rule, ...], op: AddOp | DeletePolicyOp
+) -> Response:
+    """Perform a write that gives these rules to a role, and return and log its warnings."""
+    monitor, policies = context.service.role_monitor, context.service.view.policies
+    warnings = await monitor.review([role], dict(policies.roles), {**policies.roles, role: rules})
+    overrides = (
+        [
+            f"this policy overrides the role {role!r} in the policies file, so changes to that "
+            f"file have no effect on the role until you run `policy delete {role}`"
+        ]
+        if isinstance(op, AddOp) and role in policies.file_roles
+        else []
+    )  # The monitor logs this.
+    _reject_lockout(context, role, rules)
+    body = _encode(PolicyPut("ok", role, overrides + warnings or msgspec.UNSET))
+    response = await write(context, (op,), lambda _: body)
+    monitor.log_warnings(warnings)
+    return response
 
 
 def _reject_lockout(context: RequestContext, role: str, rules: tuple[Rule, ...]) -> None:

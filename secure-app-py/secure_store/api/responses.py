@@ -319,7 +319,8 @@ class PolicyPut(_StrictResponse, frozen=True):
     Attributes:
         status: Always `ok`.
         role: The name of the role. Example: "billing"
-        warnings: Present if the policy overrides a role in the policies file. Example:
+        warnings: Present if a rule has no effect, if the role allows more or denies less than
+            before, or if the policy overrides a role in the policies file. Example:
             ["this policy overrides the role 'billing' in the policies file"]
     """
 

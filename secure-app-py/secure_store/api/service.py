@@ -7,7 +7,7 @@ others, and `node/node.py` shows which class implements each.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from enum import Enum
 from pathlib import Path
@@ -27,6 +27,7 @@ from secure_store.core.lease import NO_LEASE
 from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.plan import Write, WriteResult
 from secure_store.core.policy import Verb
+from secure_store.core.policy_review import Policies
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, RoleSets
 from secure_store.metrics import Metrics
@@ -196,6 +197,16 @@ class Authorizer(Protocol):
 
     def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""
+
+
+class RoleMonitor(Protocol):
+    """The check of each change of policy."""
+
+    async def review(self, roles: Iterable[str], before: Policies, after: Policies) -> list[str]:
+        """Return the warnings about a change of these roles."""
+
+    def log_warnings(self, warnings: Iterable[str]) -> None:
+        """Log the warnings about a change that has taken effect."""
 
 
 class KeyReader(Protocol):
@@ -406,6 +417,10 @@ class Service(Protocol):
     @property
     def authorizer(self) -> Authorizer:
         """The checker of permissions."""
+
+    @property
+    def role_monitor(self) -> RoleMonitor:
+        """The check of each change of policy."""
 
     @property
     def reader(self) -> KeyReader:

@@ -29,7 +29,7 @@ class Written(msgspec.Struct, frozen=True):
     Attributes:
         version: The affected version of the key, or None if the write has none.
         degraded: True if only the primary has stored the write, because the replica is unreachable.
-        warnings: Messages for the operator, from `put_policy` and `revoke_token`.
+        warnings: Messages for the operator, from `put_policy`, `delete_policy` and `revoke_token`.
     """
 
     version: int | None

@@ -577,7 +577,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
                 valid for 24 hours. By default, each call generates its own.
 
         Returns:
-            The result of the write.
+            The result of the write. Its `warnings` report rules without effect and access that
+            grows.
 
         Raises:
             Conflict: The change would remove the client's own access to policies.
@@ -598,7 +599,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             idempotency_key: As for `put_policy`.
 
         Returns:
-            The result of the write.
+            The result of the write. Its `warnings` report access that grows.
 
         Raises:
             NotFound: The role has no stored policy.
@@ -606,7 +607,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         path = f"/policies/{quote(role, safe='')}"
         response = await self._mutate("DELETE", path, {}, idempotency_key=idempotency_key)
-        return Written(None, response.degraded)
+        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
 
     async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:
         """Test whether a role allows an operation, without performing it.

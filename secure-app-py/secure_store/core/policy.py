@@ -9,10 +9,12 @@ one of:
 
 For example, `a/*` matches `a/b` and `a/b/c`, but not `a` or `ab`.
 
-Of the rules that match the verb and the key, the most specific one decides. Patterns are compared
-segment by segment from the left. A literal beats `+`, which beats `*`. This is Vault's ACL order,
-extended to a total order. If equally specific rules disagree, deny wins. If no rule matches, the
-request is denied.
+Of the rules that name the verb and match the key, the most specific one decides. Patterns are
+compared segment by segment from the left. A literal beats `+`, which beats `*`. If equally specific
+rules disagree, deny wins. If no rule matches, the request is denied.
+
+Each verb is decided separately, so only a deny rule restricts a wider allow rule. This differs from
+Vault, where the most specific path decides all verbs. `policy_review` warns about that difference.
 
 The verb `destroy` is newer than `delete`, which used to include it. See `effective_rules`.
 """

@@ -15,7 +15,7 @@ from functools import reduce
 from secure_store.core.policy import VERBS, CompiledRules, TrieNode, Verb
 
 MAX_STEPS = 50_000
-_UNMENTIONED_SEGMENT = "\0"  # No valid pattern contains this segment.
+_UNMENTIONED_SEGMENT = "+"  # No pattern has this segment as a literal.
 
 # The state of a trie search after some segments, from most to least specific. A trie node may still
 # yield a decision. A bool is the decision of a `*` rule, which applies to any further segments.
@@ -27,30 +27,35 @@ def exceeds_permissions(child: CompiledRules, parent: CompiledRules) -> bool:
 
     To fail safe, this also returns True if the comparison needs more than `MAX_STEPS` steps.
     """
-    return any(_exceeds_for_verb(verb, child, parent) for verb in VERBS)
+    return any(find_excess(verb, child, parent) for verb in VERBS)
 
 
-def _exceeds_for_verb(verb: Verb, child: CompiledRules, parent: CompiledRules) -> bool:
+def find_excess(verb: Verb, child: CompiledRules, parent: CompiledRules) -> str | None:
+    """Return a key on which only `child` allows `verb`, or None if there is no such key.
+
+    A `+` in the result stands for any segment that neither policy mentions there. To fail safe, the
+    result is `*` if the comparison needs more than `MAX_STEPS` steps.
+    """
     start = ((child.root(verb),), (parent.root(verb),))
     seen: set[tuple[_SearchState, _SearchState]] = {start}
-    stack: list[tuple[_SearchState, _SearchState]] = [start]
+    stack: list[tuple[str, _SearchState, _SearchState]] = [("", *start)]
     steps = 0
     while stack:
-        child_state, parent_state = stack.pop()
+        prefix, child_state, parent_state = stack.pop()
         for segment in _segments_to_try(child_state, parent_state):
             steps += 1
             if steps > MAX_STEPS:
-                return True
+                return "*"
             next_states = (_step(child_state, segment), _step(parent_state, segment))
             if _decision(next_states[0]) and not _decision(next_states[1]):
-                return True
+                return prefix + segment or "*"  # The empty key is invalid, and would be false.
             if not next_states[0] or next_states[1][:1] == (True,) or next_states in seen:
                 continue  # Below this prefix, the child has nothing or the parent has everything.
             if all(isinstance(item, bool) for item in (*next_states[0], *next_states[1])):
                 continue  # All longer keys get the same decisions.
             seen.add(next_states)
-            stack.append(next_states)
-    return False
+            stack.append((f"{prefix}{segment}/", *next_states))
+    return None
 
 
 def allow_any_key_below(policies: Iterable[CompiledRules], verb: Verb, folder: str) -> bool:
@@ -74,10 +79,9 @@ def allow_any_key_below(policies: Iterable[CompiledRules], verb: Verb, folder: s
     return False
 
 
-def _segments_to_try(*states: _SearchState) -> set[str]:
-    return {_UNMENTIONED_SEGMENT}.union(
-        *(node.literal for state in states for node in state if not isinstance(node, bool))
-    )
+def _segments_to_try(*states: _SearchState) -> list[str]:
+    nodes = (node for state in states for node in state if not isinstance(node, bool))
+    return sorted({_UNMENTIONED_SEGMENT}.union(*(node.literal for node in nodes)))
 
 
 def _step(state: _SearchState, segment: str) -> _SearchState:

@@ -166,7 +166,7 @@ class StoreNode:
             config, engine, directory.lifecycle, self.writes, audit, request_repair, request_rescue
         )
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
-        self._role_monitor = RoleMonitor(self, access_files)
+        self.role_monitor = RoleMonitor(self, access_files)
         self._master_key_monitor = MasterKeyMonitor(config.master_key_path, keyring)
         self.health = Health(
             config,
@@ -180,7 +180,7 @@ class StoreNode:
             audit=audit,
             checkpoints=self.checkpoints,
             access_files=access_files,
-            role_monitor=self._role_monitor,
+            role_monitor=self.role_monitor,
             master_key_monitor=self._master_key_monitor,
             tls=tls,
             witness_tls=witness_tls,
@@ -204,7 +204,7 @@ class StoreNode:
         replicate = partial(self.authorizer.static_roles.replicate, self.engine)
         self._tasks = [
             start_restarting("static roles", replicate, self.disk.report_error),
-            start_restarting("role check", self._role_monitor.run, self.disk.report_error),
+            start_restarting("role check", self.role_monitor.run, self.disk.report_error),
             start_restarting("master key check", self._master_key_monitor.run),
         ]
         self._sweeper = ExpirySweeper(

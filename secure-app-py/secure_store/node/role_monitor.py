@@ -1,4 +1,4 @@
-"""Warnings about roles that are in use but undefined, or that are defined in two places.
+"""Warnings about changes of policy, and about roles that are undefined or defined in two places.
 
 `/readyz` needs no token, so only the log names the roles.
 """
@@ -12,6 +12,8 @@ from itertools import chain, islice
 
 from secure_store.api import approle_registry
 from secure_store.api.service import Availability, Service
+from secure_store.core.policy import BUILT_IN_ROLES
+from secure_store.core.policy_review import Policies, review_change
 from secure_store.storage.static_access import AccessFiles
 
 log = logging.getLogger(__name__)
@@ -48,14 +50,30 @@ class RoleMonitor:
             availability = self._service.routing.availability()
             if availability not in (Availability.SERVING, Availability.EMPTY):
                 continue  # The stored policies may be incomplete.
-            self._check_overrides()
+            await self._check_policies_file(is_first=checked is None)
             defined, static = set(self._service.view.policies.roles), self._files.tokens.value.roles
             if checked != (defined, static):
                 checked = defined, static
                 self._undefined_static = set(chain(*static.values())) - defined
                 await self._log_undefined_roles(defined)
 
-    def _check_overrides(self) -> None:
+    async def review(self, roles: Iterable[str], before: Policies, after: Policies) -> list[str]:
+        """Return the warnings about a change of these roles. Another thread reads the arguments."""
+        role_sets = {token.roles for token in self._service.view.tokens.by_accessor.values()}.union(
+            self._files.tokens.value.roles.values()
+        )
+        warnings = (
+            each for role in roles for each in review_change(role, before, after, role_sets)
+        )
+        return list(await asyncio.to_thread(dict.fromkeys, warnings))
+
+    def log_warnings(self, warnings: Iterable[str]) -> None:
+        """Log the warnings about a change that has taken effect."""
+        for warning in warnings:
+            log.warning("%s", warning, extra={"event": "policy_warning"})
+
+    async def _check_policies_file(self, *, is_first: bool) -> None:
+        """Review the roles that a reload has changed, or all roles in the first check."""
         stored, file_roles = self._service.view.policies.stored, self._files.policies.value or {}
         overridden = stored.keys() & {*file_roles, *self._overridden}
         edited = {role for role in stored if file_roles.get(role) != self._file_roles.get(role)}
@@ -68,7 +86,12 @@ class RoleMonitor:
                 role,
                 extra={"event": "role_overridden"},
             )
+        before, after = (
+            {**BUILT_IN_ROLES, **each, **stored} for each in (self._file_roles, file_roles)
+        )
         self._file_roles, self._overridden = file_roles, overridden | edited
+        if changed := [r for r in before | after if is_first or before.get(r) != after.get(r)]:
+            self.log_warnings(await self.review(changed, before, after))
 
     async def _log_undefined_roles(self, defined: set[str]) -> None:
         examples: dict[str, str] = {}

@@ -17,6 +17,10 @@ pytestmark = pytest.mark.sim
 REPORT_DELAY_S = 2.5
 READ_RULES = [{"pattern": "*", "verbs": ["read"]}]
 ADMIN_RULES = [{"pattern": "*", "verbs": ["read", "list", "admin"]}]
+LEAKY_RULES = [
+    {"pattern": "app/*", "verbs": ["read", "write", "delete", "list"]},
+    {"pattern": "app/prod/*", "verbs": ["read", "list"]},
+]
 
 
 async def configure(pair: SimulatedPair, tokens: dict[str, str], **policies: object) -> None:
@@ -157,3 +161,39 @@ async def test_master_key_file_that_would_fail_a_start_is_reported(pair: Simulat
     await pair.start()
     path.unlink()
     assert await has_warning(pair, a)
+
+
+def policy_warnings(node: Host) -> list[str]:
+    return [line for _, line in node.log if re.search(r"WARNING.*(such as|add the rule)", line)]
+
+
+@simulated()
+async def test_policy_changes_return_and_log_their_warnings(pair: SimulatedPair) -> None:
+    await configure(pair, {"app": "dev"})
+    async with pair.client() as store:
+        (leak,) = (await store.put_policy("dev", LEAKY_RULES)).warnings
+        remedy = json.loads(leak.partition("add the rule ")[2])
+        assert not (await store.put_policy("dev", [*LEAKY_RULES, remedy])).warnings
+        for key, status in (("app/prod/db", 403), ("app/test/db", 200)):
+            for path, body in (("/set", {"key": key, "value": 1}), ("/destroy", {"key": key})):
+                reply = await pair.request(pair.a, "POST", path, body, token="app")
+                assert reply.status == status
+        assert not (await store.put_policy("user", [])).warnings
+        for _ in range(2):
+            (growth,) = (await store.delete_policy("user", idempotency_key="once")).warnings
+        (ended_denial,) = (await store.delete_policy("dev")).warnings
+    lines = policy_warnings(pair.a)
+    assert all(w in line for w, line in zip((leak, growth, ended_denial), lines, strict=True))
+
+
+@simulated()
+async def test_policies_file_is_checked_at_reload_and_at_start(pair: SimulatedPair) -> None:
+    await configure(pair, {}, dev=LEAKY_RULES, user=[])
+    assert reported_roles(pair.b) == ["dev"]
+    await configure(pair, {}, dev=LEAKY_RULES)
+    assert reported_roles(pair.b) == ["user"]
+    await pair.stop(pair.b)
+    pair.b.log.clear()
+    await pair.start()
+    await asyncio.sleep(REPORT_DELAY_S)
+    assert reported_roles(pair.b) == ["dev"]
