@@ -177,9 +177,9 @@ class SequenceSet:
     def within(self, span: Span) -> Spans:
         """Return the parts of a span that are in the set."""
         epoch, first, last = span
-        chunks = self._epochs.get(epoch)
-        if chunks is None:
-            return ()
+        if self.covers(epoch, first, last):  # This is usual, and several times as fast.
+            return (span,)
+        chunks = self._epochs.get(epoch, {})
         result: list[Span] = []
         for number in self._chunk_numbers(chunks, first, last):
             base = number << 10

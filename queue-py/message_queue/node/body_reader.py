@@ -1,4 +1,4 @@
-"""Loading of message bodies for deliveries and for peers, from memory or from the log on disk.
+"""Loading of message bodies for deliveries, from memory or from the log on disk.
 
 A *put* is the log record that stores a message, and its log sequence number (LSN) identifies it. A
 *slice* is a run of consecutive messages that differ only in their bodies. A queue's *backlog* holds
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from itertools import accumulate, groupby, islice
 from typing import Any
 
@@ -25,8 +25,6 @@ from message_queue.core.delivery.message import (
     decode_meta,
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
-from message_queue.core.messages import Copy
-from message_queue.core.replication import ReadRequest
 from message_queue.core.sequence_sets import Spans
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.store import Store
@@ -302,44 +300,3 @@ def _decode_message_meta(raw: bytes) -> MessageMeta:
     if not isinstance(meta, MessageMeta):
         raise msgspec.ValidationError("expected message metadata, found a deduplication mark")
     return meta
-
-
-# --- Reading for a peer that is copying a partition -----------------------------------------------
-
-
-PAGE_READ_BATCH_SIZE = 64
-PAGE_READ_BATCHES_PER_STEP = 16
-
-
-def _split_into_batches(spans: Spans) -> Iterator[list[tuple[int, int]]]:
-    for epoch, first, last in spans:
-        for start in range(first, last + 1, PAGE_READ_BATCH_SIZE):
-            yield [
-                (epoch, seq) for seq in range(start, min(start + PAGE_READ_BATCH_SIZE, last + 1))
-            ]
-
-
-async def read_page(store: Store, request: ReadRequest) -> tuple[tuple[Copy, ...], Spans]:
-    """Read the first page of the puts that a peer has requested.
-
-    Returns:
-        About `request.max_bytes` of puts in LSN order, and the spans of the unreadable records that
-        were encountered among them.
-
-    Raises:
-        OSError: The log cannot be read.
-    """
-    copies: list[Copy] = []
-    unreadable: list[tuple[int, int, int]] = []
-    size = 0
-    for number, lsns in enumerate(_split_into_batches(request.wanted), 1):
-        bodies, damaged = await store.read(request.partition, lsns)
-        copies += [Copy(*body) for body in bodies]
-        unreadable += [(epoch, seq, seq) for epoch, seq in damaged]
-        size += sum(len(meta) + len(body) for _, _, meta, body in bodies)
-        if size >= request.max_bytes:
-            break
-        if number % PAGE_READ_BATCHES_PER_STEP == 0:
-            await asyncio.sleep(0)  # Reading cached or removed puts does not yield by itself.
-    copies.sort(key=lambda copy: (copy.epoch, copy.seq))
-    return tuple(copies), tuple(sorted(unreadable))

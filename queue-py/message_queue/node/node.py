@@ -28,7 +28,7 @@ from typing import Any
 
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
-from message_queue.core.messages import RING_PARTITION, DiskState, PeerMessage
+from message_queue.core.messages import RING_PARTITION, Copy, DiskState, PeerMessage
 from message_queue.core.operations import (
     Cancel,
     ChangeRing,
@@ -58,7 +58,6 @@ from message_queue.core.replication import (
 from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.metrics import Metrics
 from message_queue.node.batching import Proposer
-from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
 from message_queue.node.disk_monitor import DiskMonitor
 from message_queue.node.events import EventReporter
@@ -70,6 +69,7 @@ from message_queue.node.listing import list_share
 from message_queue.node.membership import ClusterMembership
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
+from message_queue.node.peer_reads import PeerReader
 from message_queue.node.peer_table import PeerTable
 from message_queue.node.publishing import MatchScheduler
 from message_queue.node.recovery import build_replication_config, report_recovery, withdraw_copy
@@ -143,6 +143,7 @@ class QueueNode:
         self.replicator: Replicator
         self.links: PeerTransport[AnyMessage]
         self._spare_buffer: SpareBuffer
+        self._peer_reader: PeerReader
         self._proposer = Proposer(self)
         self._sync_gatherer = SyncGatherer(self.position, lambda held: self.store.log.hold(held))
         self.flush_soon = self._proposer.add
@@ -221,6 +222,7 @@ class QueueNode:
             now_ms,
             node.store.log.halt,
         )
+        node._peer_reader = PeerReader(node.store, node.spawn, node._on_page_read)
         node.store.on_damage = node.report_damage
         node.disk = DiskMonitor(node.store, metrics, events)
         node.store.compactor.on_damaged_segment = node.disk.on_damaged_segment
@@ -359,7 +361,7 @@ class QueueNode:
             self._memory_usage_stale = True
             self.store.persist(effects.batch, effects.persist)
         for read in effects.reads:
-            self.spawn(self._read_for_peer(read))
+            self._peer_reader.add(read)
         if effects.lost or effects.acquired or effects.ring is not None:
             self._ticks.speed_up(monotonic_ms())
             for lost in effects.lost:
@@ -440,12 +442,7 @@ class QueueNode:
         """Return whether this node believes that it leads the partition."""
         return self.replicator.leader(partition) == self.config.position
 
-    async def _read_for_peer(self, read: ReadRequest) -> None:
-        try:
-            copies, unreadable = await read_page(self.store, read)
-        except OSError as error:
-            log.error("cannot read the log: %s", error)
-            return  # The peer will repeat its request.
+    def _on_page_read(self, read: ReadRequest, copies: tuple[Copy, ...], unreadable: Spans) -> None:
         self.apply(self.replicator.on_bodies_read(read, copies, unreadable, monotonic_ms()))
 
     # --- Services for partition leaders (see `partition_leader.LeadingNode`) ----------------------

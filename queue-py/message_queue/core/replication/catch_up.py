@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from message_queue.core.messages import (
     Copies,
     DiskState,
@@ -13,7 +15,7 @@ from message_queue.core.messages import (
     leader_of,
 )
 from message_queue.core.replication.election import Fetch
-from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.state import PartitionState, RecordSet
 from message_queue.core.replication.step import Quorum, Step
 from message_queue.core.sequence_sets import Intervals, SequenceSet, Spans
 
@@ -46,7 +48,7 @@ class CatchUp:
         self._step = step
         self._state = state
         self._seal = seal
-        """The latest seal received for this epoch."""
+        """The first seal received for this epoch, without the puts that were acked since."""
         self._voted_in_epoch = voted_in_epoch
         """Whether this incarnation voted in the seal's epoch, so that it needs no confirmers."""
         self._confirmers: set[int] = set()
@@ -64,10 +66,17 @@ class CatchUp:
         """The epoch of the seal that is being installed."""
         return self._seal.epoch
 
-    def replace_seal(self, seal: Seal) -> None:
-        """Switch to a later seal of the same epoch, keeping the bodies fetched so far."""
-        self._seal = seal
-        self._fetch = self._start_fetch()
+    def on_later_seal(self, seal: Seal) -> None:
+        """Stop needing the puts that another seal of the same epoch shows as acked.
+
+        Its new puts are ignored. On a busy queue, some puts of every seal are acked before they can
+        be fetched, so a follower that always switched to the latest seal would never finish.
+        """
+        held = SequenceSet.from_chunks(self._seal.summary.held)
+        for acked in RecordSet.from_summary(seal.summary).find_acked(held):
+            held.remove_range(*acked)
+            self._fetch.remaining.remove_range(*acked)
+        self._seal = replace(self._seal, summary=replace(self._seal.summary, held=held.chunks()))
 
     def _start_fetch(self) -> Fetch:
         state, seal = self._state, self._seal
@@ -75,9 +84,8 @@ class CatchUp:
         missing = held.difference(state.bodies())
         if seal.epoch == state.sealed:
             # Skip puts that this node saw acked in the same epoch, after the summary was made.
-            for span in missing.spans():
-                for acked in state.records.context.within(span):
-                    missing.remove_range(*acked)
+            for acked in state.records.find_acked(missing):
+                missing.remove_range(*acked)
         fetch = Fetch(self._step, state, seal.epoch, missing)
         fetch.add_source(leader_of(seal.epoch), held)
         if missing and self._step.disk is not DiskState.EXHAUSTED:
@@ -122,8 +130,8 @@ class CatchUp:
     def on_copies(self, sender: int, copies: Copies) -> None:
         """Store fetched bodies.
 
-        A body that the leader no longer has was acked in the meantime, and its next seal will omit
-        it.
+        A body that the leader no longer has was acked in the meantime, and its next seal will show
+        that.
         """
         self._fetch.on_copies(sender, copies)
 

@@ -52,7 +52,7 @@ from message_queue.core.replication.catch_up import CatchUp, is_duplicate_seal
 from message_queue.core.replication.disks import find_substitutes
 from message_queue.core.replication.election import Election, Phase
 from message_queue.core.replication.leader import Leadership
-from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.state import PartitionState, RecordSet
 from message_queue.core.replication.step import (
     DeferredReply,
     LeadershipLost,
@@ -60,7 +60,7 @@ from message_queue.core.replication.step import (
     ReadRequest,
     Step,
 )
-from message_queue.core.sequence_sets import Intervals, SequenceSet, Spans, join_spans
+from message_queue.core.sequence_sets import Spans, join_spans
 
 STAGGER_MS = 40
 """The head start that a replica has in an election over the next one in preference order."""
@@ -291,7 +291,7 @@ class Replica:
         if self.catch_up is not None and self.catch_up.epoch == message.epoch:
             if step.disk >= DiskState.FULL:
                 self._withdraw_acked_puts(message)
-            self.catch_up.replace_seal(message)
+            self.catch_up.on_later_seal(message)
             self.install_seal()
         elif is_duplicate_seal(state, message):
             self.send_append_reply(sender)
@@ -311,9 +311,7 @@ class Replica:
         quorum = step.placement.sealed_quorum(self.partition, summary.replicas)
         if not all(map(step.is_up, quorum.others(step.me))):
             return
-        context = Intervals(summary.context)
-        not_held = self.state.bodies().difference(SequenceSet.from_chunks(summary.held))
-        if acked := join_spans(part for span in not_held.runs() for part in context.within(span)):
+        if acked := RecordSet.from_summary(summary).find_acked(self.state.bodies()):
             self._persist_withdrawal(acked, is_complete=self.state.is_complete)
 
     def on_append(self, sender: int, message: Append) -> None:
@@ -397,7 +395,7 @@ class Replica:
             return
         bodies = self.state.bodies()
         available = join_spans(part for span in message.wanted for part in bodies.within(span))
-        missing = bodies.outside(message.wanted)
+        missing = () if available == message.wanted else bodies.outside(message.wanted)
         if available:
             max_bytes = step.config.copy_bytes
             step.effects.reads.append(
@@ -621,7 +619,7 @@ class Replica:
         if lost:
             self.step.emit("damaged", self.partition, self.state.sealed, f"{lost}")
         self._persist_withdrawal(lost, is_complete=False)
-        self.election = None
+        self.election = self.catch_up = None  # A pending seal may predate the lost records.
         self._step_down(clean=False)
 
     def _persist_withdrawal(self, lost: Spans, *, is_complete: bool) -> None:

@@ -130,6 +130,11 @@ class RecordSet:
             case _:
                 assert_never(entry)
 
+    def find_acked(self, puts: SequenceSet) -> Spans:
+        """Return those of `puts` that were acked here, because they are covered but not held."""
+        not_held = puts.difference(self.held)
+        return join_spans(part for span in not_held.runs() for part in self.context.within(span))
+
     def restore(self, puts: SequenceSet) -> None:
         """Hold withdrawn puts again, except for those that were acked."""
         for span in puts.runs():
@@ -157,11 +162,9 @@ def merge_records(record_sets: Sequence[RecordSet]) -> RecordSet:
     for records in record_sets:
         merged.context.update(records.context)
         merged.held.update(records.held)
-    # A put that a set covers but does not hold was acked there.
     for records in record_sets:
-        for span in merged.held.difference(records.held).runs():
-            for acked in records.context.within(span):
-                merged.held.remove_range(*acked)
+        for acked in records.find_acked(merged.held):
+            merged.held.remove_range(*acked)
     for records in record_sets:
         for key, setting in records.settings.items():
             old_setting = merged.settings.get(key)

@@ -1,0 +1,111 @@
+"""Simulations of routine events on a cluster that has data and traffic."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from queue_support.sim.servers import ServerCluster, simulate
+from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+QUEUES = [f"q{number}" for number in range(8)]
+EVENTS = ["restart", "new disk", "new member"]
+
+
+async def start_event(cluster: ServerCluster, event: str) -> None:
+    """Start the stopped third node, and wait until no node lacks anything."""
+    returning, members = cluster.servers[2], 3 + (event == "new member")
+    if event == "new disk":
+        returning.erase()
+    returning.node = None
+    returning.start()
+    if event == "new member":
+        cluster.servers[3].start()
+    await cluster.until(
+        lambda: (
+            cluster.is_balanced()
+            and not any(machine.node.replicator.find_lagging() for machine in cluster.running)
+            and all(machine.node.leaders for machine in cluster.servers[:members])
+        )
+    )
+
+
+async def miss_writes(cluster: ServerCluster, messages: int) -> None:
+    """Stop the third node, and then produce and consume some messages in each queue."""
+    cluster.servers[2].kill()
+    async with cluster.client() as client:
+
+        async def produce_singly(queue: str) -> None:
+            for number in range(messages):  # Each leaves a dedupe mark between two gaps.
+                await client.produce(queue, number)
+            ids = [message["id"] for message in await cluster.consume_all(queue)]
+            await cluster.call("POST", "/ack", {"message_ids": ids})
+
+        await asyncio.gather(*map(produce_singly, QUEUES))
+
+
+def count_event(root: Path, event: str, messages: int) -> Work:
+    async def script(cluster: ServerCluster) -> Work:
+        await miss_writes(cluster, messages)
+        with count_work() as work:
+            await start_event(cluster, event)
+        return work
+
+    return simulate(1, root, script)
+
+
+@pytest.mark.parametrize("event", EVENTS)
+def test_work_is_linear_in_the_missed_writes(tmp_path: Path, event: str) -> None:
+    small = count_event(tmp_path / "small", event, 40)
+    large = count_event(tmp_path / "large", event, 40 * DATA_FACTOR)
+    check_scaling(small, large)
+
+
+def test_slow_reads_for_a_returning_node_do_not_pile_up(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        await miss_writes(cluster, 60)
+        logs = [machine.node.store.log for machine in cluster.running]
+        reads_before = sum(log.finished_reads for log in logs)
+        healthy = cluster.running
+        for machine in healthy:
+            machine.are_reads_hung = True
+        event = asyncio.create_task(start_event(cluster, "restart"))
+        await cluster.until(lambda: any(log.pending_reads for log in logs))
+        await asyncio.sleep(0.9)  # The seals and the requests are repeated meanwhile.
+        assert max(log.pending_reads for log in logs) == 1
+        for machine in healthy:
+            machine.are_reads_hung = False
+        await event
+        # Each queue's marks take one read, or two if they span two segments. Some are repeated.
+        assert sum(log.finished_reads for log in logs) - reads_before <= 4 * len(QUEUES)
+
+    simulate(1, tmp_path, script)
+
+
+def test_node_catches_up_although_messages_are_acked_before_it_can_fetch(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        cluster.servers[2].kill()
+        async with cluster.client() as client:
+
+            async def produce() -> None:
+                while True:
+                    await client.produce("busy", 1)
+
+            async def consume() -> None:
+                async for message in client.consume("busy"):
+                    await message.ack()
+
+            tasks = [asyncio.create_task(work()) for work in (produce, produce, consume, consume)]
+            await asyncio.sleep(1.2)
+            cluster.loop.net.delay_ms_by_port[cluster.servers[2].port] = (10, 20)
+            started_s = cluster.loop.time()
+            await start_event(cluster, "new disk")
+            assert cluster.loop.time() - started_s < 5
+            for task in tasks:
+                assert task.cancel()
+
+    simulate(1, tmp_path, script)
