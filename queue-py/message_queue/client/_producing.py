@@ -5,12 +5,18 @@ retry would then store the first one last. The calls for each queue or topic the
 *line*, which has one item in flight. The calls that arrive meanwhile become the next item.
 
 A rejected batch has had no effect. The line then halves its batches, until the rejection belongs to
-one call. An invalid call fails, and a call for a full queue waits with all later ones behind it.
+one call. A call that can never succeed fails, and a call for a full queue waits with all later ones
+behind it.
+
+The clients of a full queue compete for its free slots, and each wins in proportion to how often it
+retries. The pause is therefore short even after many rejections, and shortest for a call that is
+close to its deadline.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Callable
@@ -27,11 +33,14 @@ from message_queue.client.items import Reply, StaleItem
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 
 FIRST_PAUSE_S: Final = 0.002
-"""The pause for a full queue doubles from this value up to the node's `retry_after_s`.
+"""The pause for a full queue starts here, doubles after a rejection, and halves after a success.
 
-Starting at `retry_after_s` would limit a queue with fast consumers to `max_length` messages in each
-such period.
+A long first pause would limit a queue with fast consumers to `max_length` messages in each pause.
 """
+MAX_PAUSE_S: Final = 0.25
+LAST_TRIES: Final = 40
+"""A pause leaves time for this many further attempts, unless that needs less than `LAST_PAUSE_S`."""
+LAST_PAUSE_S: Final = 0.02
 LAST_TRY_S: Final = 0.1
 """A call that an earlier one has held up until its deadline is still sent within this time."""
 
@@ -187,7 +196,7 @@ class Producer:
                     _finish(call, error)
             return
         if reply.status < 400:
-            line.obstacle, line.pause_s = None, FIRST_PAUSE_S
+            line.obstacle, line.pause_s = None, max(line.pause_s / 2, FIRST_PAUSE_S)
             line.max_calls = min(2 * line.max_calls, MAX_MESSAGES)
             replies = split_reply(reply, batch) if len(batch) > 1 else (reply,)
             for call, own_reply in zip(batch, replies, strict=True):
@@ -207,6 +216,12 @@ class Producer:
                 _finish(call, reply)
         elif len(batch) > 1:
             line.max_calls = len(batch) // 2
+        elif first.message_count > reply.body.get("max_length", math.inf):
+            reply.body["detail"] = (
+                f"a batch of {first.message_count} messages can never fit, because the queue's "
+                f"max_length is {reply.body['max_length']}. Send smaller batches"
+            )
+            _finish(first, reply)
         elif not (has_no_room and first.timeout_s):
             _finish(first, reply)
         else:
@@ -216,8 +231,10 @@ class Producer:
 
     async def _pause(self, line: _Line, call: Call, rejection: Reply) -> None:
         """Wait before a call is tried again, and end the call if its time is up by then."""
-        retry_s = self._loop.time() + line.pause_s * random.uniform(1.0, 1.2)  # noqa: S311 - jitter
-        line.pause_s = min(2 * line.pause_s, max(rejection.retry_after_s, FIRST_PAUSE_S))
+        now_s = self._loop.time()
+        pause_s = min(line.pause_s, max((call.deadline_s - now_s) / LAST_TRIES, LAST_PAUSE_S))
+        retry_s = now_s + pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter
+        line.pause_s = min(2 * line.pause_s, MAX_PAUSE_S)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(min(retry_s, call.deadline_s)):
                 await self._connection.closing.wait()

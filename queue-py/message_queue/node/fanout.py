@@ -44,7 +44,8 @@ from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 log = logging.getLogger(__name__)
 
 MAX_TRANSFER_BYTES: Final = 1 << 20
-FIRST_RETRY_S: Final = 0.1
+FIRST_RETRY_S: Final = 0.005
+"""It is short because a full queue receives at most `max_length` messages after each pause."""
 MAX_RETRY_S: Final = 1.0
 """A queue that has space again receives its pending messages within this time."""
 DELIVERY_WAIT_S: Final = 0.2

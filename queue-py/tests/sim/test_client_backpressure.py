@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from message_queue.client import Refused
+from message_queue.client import QueueClient, Refused
 from message_queue.client.link import Link
 from queue_support.sim.client_world import World, simulate
 
@@ -21,7 +21,7 @@ async def fill(world: World) -> None:
     await world.produce("full", 1)
 
 
-def test_waiting_calls_share_one_retry_per_second_and_resume_together(tmp_path: Path) -> None:
+def test_waiting_calls_share_their_retries_and_resume_together(tmp_path: Path) -> None:
     async def program(world: World) -> None:
         await fill(world)
         async with world.client() as client:
@@ -31,7 +31,7 @@ def test_waiting_calls_share_one_retry_per_second_and_resume_together(tmp_path: 
                 Link, "send_request", autospec=True, side_effect=Link.send_request
             ) as send:
                 await asyncio.sleep(5)
-            assert 4 <= send.call_count <= 5
+            assert 20 <= send.call_count <= 40  # The pauses last 0.125 to 0.25 s.
             for call in calls[100:]:
                 call.cancel()
             await world.request("PUT", "/queues/full", {"max_length": None})
@@ -41,15 +41,83 @@ def test_waiting_calls_share_one_retry_per_second_and_resume_together(tmp_path: 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))
 
 
-def test_batch_that_never_fits_fails_no_other_call_and_ends_in_time(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("clients", "tasks", "timeout_s"), [(8, 1, 4), (4, 10, 5)])
+def test_no_client_of_a_full_queue_starves(
+    tmp_path: Path, clients: int, tasks: int, timeout_s: float
+) -> None:
     async def program(world: World) -> None:
-        await fill(world)
+        await world.request("PUT", "/queues/jobs", {"max_length": 5})
+        until_s = world.loop.time() + 12
+
+        async def consume() -> None:
+            while True:
+                await world.request("POST", "/ack", await take())
+                await asyncio.sleep(0.03)
+
+        async def take() -> dict[str, str]:
+            message = await world.request("GET", "/consume?queue=jobs&wait_ms=1000")
+            return {"message_id": message["id"]}
+
+        async def produce(client: QueueClient) -> int:
+            count = 0
+            while world.loop.time() < until_s:
+                await client.produce("jobs", count)  # It raises if the call times out.
+                count += 1
+            return count
+
+        async def run_client() -> int:
+            async with world.client(timeout=timeout_s) as client:
+                return sum(await asyncio.gather(*(produce(client) for _ in range(tasks))))
+
+        consumer = asyncio.create_task(consume())
+        counts = await asyncio.gather(*(run_client() for _ in range(clients)))
+        consumer.cancel()
+        assert min(counts) > sum(counts) / clients / 2
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_batch_that_can_never_fit_fails_at_once(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        await world.request("PUT", "/queues/jobs", {"max_length": 100})
+        async with world.client() as client, asyncio.timeout(0.5):
+            first, batch, last = await asyncio.gather(
+                client.produce("jobs", 0),
+                client.produce_many("jobs", range(150)),
+                client.produce("jobs", 1),
+                return_exceptions=True,
+            )
+        assert (batch.status, batch.body["error"]) == (429, "Queue is full")
+        assert "150 messages can never fit" in str(batch)
+        assert [message["id"] for message in await world.consume_all("jobs")] == [first, last]
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_topic_feeds_a_short_queue_as_fast_as_it_is_consumed(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        await world.request("PUT", "/queues/jobs", {"max_length": 10})
+        async with world.client() as client, aclosing(client.consume("jobs")) as messages:
+            await client.subscribe("topic", "jobs")
+            await client.publish_many("topic", range(300))
+            started_s = world.loop.time()
+            for number in range(300):
+                message = await anext(messages)
+                assert message.body == number
+                await message.ack()
+            assert world.loop.time() - started_s < 1
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_batch_that_waits_for_room_fails_no_other_call_and_ends_in_time(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        await world.request("PUT", "/queues/full", {"max_length": 2})
+        await world.produce("full", 1)
         async with world.client(timeout=5) as client:
             started_s = world.loop.time()
             batch = asyncio.create_task(client.produce_many("full", [1, 2]))
             single = asyncio.create_task(client.produce("full", 3))
-            await asyncio.sleep(1)
-            await world.request("DELETE", "/queues/full/messages")
             await single
             with pytest.raises(Refused, match="429"):
                 await batch
