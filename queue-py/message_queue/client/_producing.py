@@ -39,7 +39,7 @@ A long first pause would limit a queue with fast consumers to `max_length` messa
 """
 MAX_PAUSE_S: Final = 0.25
 LAST_TRIES: Final = 40
-"""A pause leaves time for this many further attempts, unless that needs less than `LAST_PAUSE_S`."""
+"""Near a deadline, pauses shrink to leave time for this many attempts, down to `LAST_PAUSE_S`."""
 LAST_PAUSE_S: Final = 0.02
 LAST_TRY_S: Final = 0.1
 """A call that an earlier one has held up until its deadline is still sent within this time."""

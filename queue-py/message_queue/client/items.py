@@ -35,8 +35,6 @@ class Reply(msgspec.Struct, gc=False):
     node: str | None = None
     owners: list[str | None] | None = None
     max_frame_bytes: int | None = None
-    retry_after_s: float = 1
-    """How long the node expects a temporary error to last."""
 
     @property
     def definite(self) -> bool:

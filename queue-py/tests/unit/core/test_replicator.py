@@ -523,6 +523,20 @@ def test_duplicate_page_causes_no_further_pull() -> None:
     assert not harness.sent(Pull)
 
 
+def test_later_seal_only_removes_acked_puts_from_a_catch_up() -> None:
+    def seal(last: int, first_held: int) -> Seal:
+        context, held = ((EPOCH_A, 1, last),), ((EPOCH_A, first_held, last),)
+        return Seal(PARTITION, EPOCH_A, 1, summary(EPOCH_A, context, held))
+
+    harness = Harness(fresh=True)
+    harness.receive(0, seal(last=4, first_held=1))
+    for other in (seal(last=9, first_held=2), seal(last=2, first_held=1)):  # One arrives late.
+        harness.receive(0, other)
+        assert not harness.sent(Pull)
+    harness.receive(0, Copies(PARTITION, EPOCH_A, (Copy(EPOCH_A, 2, b"", b"x"),), ()))
+    assert harness.sent(Pull, 0) == [Pull(PARTITION, EPOCH_A, ((EPOCH_A, 3, 4),))]
+
+
 def test_confirmer_with_higher_epoch_aborts_catch_up() -> None:
     harness = Harness(fresh=True)
     harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary()))
