@@ -38,6 +38,8 @@ class Metrics:
     damaged_segments: int = 0
     disk_impaired: int = 0
     partitions_repairing: int = 0
+    memory_used_bytes: int = 0
+    memory_limit_bytes: int = 0
     peer_frames_sent: int = 0
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
@@ -68,6 +70,8 @@ class Metrics:
             "damaged_segments": self.damaged_segments,
             "disk_impaired": self.disk_impaired,
             "partitions_repairing": self.partitions_repairing,
+            "memory_used_bytes": self.memory_used_bytes,
+            "memory_limit_bytes": self.memory_limit_bytes,
             "peer_frames_sent": self.peer_frames_sent,
             "peer_messages_sent": self.peer_messages_sent,
             "peer_messages_dropped": self.peer_messages_dropped,
@@ -108,6 +112,8 @@ _GAUGES = frozenset(
     {
         "disk_impaired",
         "partitions_repairing",
+        "memory_used_bytes",
+        "memory_limit_bytes",
         "peers_connected",
         "latency_ms",
         "queues_led",

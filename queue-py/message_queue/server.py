@@ -243,7 +243,13 @@ async def serve(
         }
 
     def current_warnings() -> list[str]:
-        return [*repair.warnings(), *node.disk.warnings(), *node.links.peer_warnings()]
+        memory_warnings = node.memory.warnings(leader.machine for leader in node.leaders.values())
+        return [
+            *repair.warnings(),
+            *node.disk.warnings(),
+            *memory_warnings,
+            *node.links.peer_warnings(),
+        ]
 
     peer_proxy = PeerProxy(peer_urls, client_ssl)
     http_server.serve(

@@ -94,6 +94,9 @@ class NodeMetrics(Struct):
         damaged_segments: Files of the log that were found damaged or missing. Example: 0
         disk_impaired: 1 while this node's disk is full, failing or stalled. Example: 0
         partitions_repairing: Partitions that this node has yet to copy from its peers. Example: 0
+        memory_used_bytes: The estimated memory that messages use. Example: 28500
+        memory_limit_bytes: The usage above which the largest queues reject new messages. Example:
+            402653184
         peer_frames_sent: Frames sent to peers. Example: 5200
         peer_messages_sent: Messages sent to peers. Example: 6100
         peer_messages_dropped: Messages for peers that were dropped. Example: 0
@@ -119,6 +122,8 @@ class NodeMetrics(Struct):
     damaged_segments: int
     disk_impaired: int
     partitions_repairing: int
+    memory_used_bytes: int
+    memory_limit_bytes: int
     peer_frames_sent: int
     peer_messages_sent: int
     peer_messages_dropped: int

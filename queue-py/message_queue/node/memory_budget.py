@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import platform
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from importlib import import_module
+
+from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 
 METADATA_FACTOR = 2
 """The extra allowance for state that cannot be evicted, as a multiple of `--memory_bytes`."""
 MIN_METADATA_BYTES = 256 << 20
 """The minimum allowance, so that a small `--memory_bytes` does not limit the message count."""
+CEILING_FACTOR = 1.5
+"""The usage at which even empty queues reject messages, as a multiple of the limit."""
+MAX_SHARE = 1 / 8
+"""Above the limit, the share of the memory below the ceiling that one queue may use."""
+WARNING_FRACTION = 0.9
 RETAINED_HEAP_BYTES = 16 << 20
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 
@@ -32,24 +41,51 @@ def retain_freed_memory() -> None:
 class MemoryBudget:
     """The memory usage of messages as of the last `update`, and the resulting restrictions.
 
-    Bodies and waiting messages stay in memory only while usage is below `limit`. Leases, delays,
-    TTLs, groups and the log's index cannot be evicted. A second, higher limit therefore applies to
-    the total usage, and the node rejects new messages above it.
+    Bodies stay in memory only while usage is below `cache_bytes`. Leases, delays, TTLs, groups,
+    dedupe IDs and the log's index cannot be evicted, so a higher `limit` applies to the total.
+
+    Above that limit, a queue accepts messages only while it uses less than `MAX_SHARE` of the
+    memory that is left below the ceiling. The largest queues are thus rejected first, and each
+    queue that grows leaves room for smaller ones. These are the dynamic thresholds of a network
+    switch (Choudhury and Hahne 1998).
     """
 
-    __slots__ = ("_limit", "full", "keep_bodies", "used")
+    __slots__ = ("_cache_bytes", "keep_bodies", "limit", "used")
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, cache_bytes: int) -> None:
+        self._cache_bytes = cache_bytes
+        self.limit = cache_bytes + max(METADATA_FACTOR * cache_bytes, MIN_METADATA_BYTES)
         self.keep_bodies = True
         """Whether new bodies may be kept in memory."""
-        self.full = False
-        """Whether new messages must be rejected."""
         self.used = 0
         """Approximate memory usage in bytes."""
 
     def update(self, message_bytes: int, index_bytes: int) -> None:
         """Record the memory used by the partitions' messages and by the log's index."""
-        self.keep_bodies = message_bytes < self._limit
+        self.keep_bodies = message_bytes < self._cache_bytes
         self.used = message_bytes + index_bytes
-        self.full = self.used > self._limit + max(METADATA_FACTOR * self._limit, MIN_METADATA_BYTES)
+
+    def rejects(self, machine: PartitionMachine, queue: str) -> bool:
+        """Return whether a queue, or a topic's log, must reject new messages. O(1)."""
+        return self.used > self.limit and machine.pinned_bytes(queue) >= MAX_SHARE * (
+            CEILING_FACTOR * self.limit - self.used
+        )
+
+    def warnings(self, machines: Iterable[PartitionMachine]) -> list[str]:
+        """Return the warnings for `/readyz`, given the partitions that this node leads."""
+        if self.used <= WARNING_FRACTION * self.limit:
+            return []
+        sizes = (
+            (machine.pinned_bytes(name), name)
+            for machine in machines
+            for name in machine.queues.table.by_name
+        )
+        text = (
+            f"Messages use {self.used / self.limit:.0%} of this node's memory limit. "
+            "Above the limit, its largest queues reject new messages."
+        )
+        size, name = max(sizes, default=(0, ""))
+        if size:
+            kind = "topic" if name.startswith(TOPIC_LOG_PREFIX) else "queue"
+            text += f" The largest is the {kind} {name.removeprefix(TOPIC_LOG_PREFIX)!r}."
+        return [f"{text} Consume or purge the backlog, or raise --memory_bytes."]

@@ -242,7 +242,7 @@ class PartitionLeader:
         token = self._token = self._token + 1
         if type(op) is Produce:
             now_ms = node.cluster_ms()
-            response = self._check_can_store()
+            response = self._check_can_store(op.queue)
             if response is None or is_all_duplicates(op, machine.dedupe_window, now_ms):
                 result = machine.produce(token, op, now_ms, node.wall_ms())
                 response = None if result is None else render(result)
@@ -325,7 +325,7 @@ class PartitionLeader:
 
     def _accept_transfer(self, token: int, op: Transfer) -> Response | None:
         now_ms, wall_ms = self.node.cluster_ms(), self.node.wall_ms()
-        no_space = self._check_can_store()
+        no_space = self._check_can_store(op.queue)
         result = self.inbox.accept(token, op, now_ms, wall_ms, has_space=no_space is None)
         return no_space if isinstance(result, NoSpace) else render_optional(result)
 
@@ -558,12 +558,12 @@ class PartitionLeader:
         self.machine.queues.leases.release_all(spans, self.node.cluster_ms())
         self.process_output()
 
-    def _check_can_store(self) -> Response | None:
-        """Return an error response if the node cannot accept new messages, or None if it can."""
+    def _check_can_store(self, queue: str) -> Response | None:
+        """Return an error response if a queue cannot accept new messages, or None if it can."""
         blocking_disk = self.node.blocking_disk(self.partition)
         if blocking_disk is not None:
             return _DISK_FAILING if blocking_disk is DiskState.FAILING else _DISK_FULL
-        if self.node.memory.full:
+        if self.node.memory.rejects(self.machine, queue):
             return error_response(429, "Node's memory is full of messages", 5)
         if self.node.is_busy_storing(self.machine.storing_bytes):
             return error_response(429, "Node is busy storing", 1)

@@ -282,8 +282,10 @@ class NodeService:
         return pending
 
     def _current_metrics(self) -> Metrics:
-        self._node.links.update_metrics(self._node.metrics)
-        return self._node.metrics
+        metrics, memory = self._node.metrics, self._node.memory
+        metrics.memory_used_bytes, metrics.memory_limit_bytes = memory.used, memory.limit
+        self._node.links.update_metrics(metrics)
+        return metrics
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why this node is not ready, or None if it is ready."""

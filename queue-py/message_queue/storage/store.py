@@ -21,6 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.clock import monotonic_ms, wall_ms
+from message_queue.core.delivery.backlog import INDEX_ROW_BYTES
 from message_queue.core.ids import SEQ_BITS, pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     AppendRecord,
@@ -443,7 +444,7 @@ class Store:
     @property
     def index_bytes(self) -> int:
         """The approximate memory used by the index."""
-        return 40 * self._index.count() + 2 * self._index.extra_bytes
+        return INDEX_ROW_BYTES * self._index.count() + 2 * self._index.extra_bytes
 
     def stats(self) -> dict[str, int]:
         """Return the storage statistics for /status and /metrics."""

@@ -40,6 +40,8 @@ WAITING_BATCH_BYTES: Final = 320
 
 A message that was stored on its own has a batch to itself.
 """
+INDEX_ROW_BYTES: Final = 40
+"""The approximate memory that the storage index uses for each put."""
 _BLOCK_BITS: Final = 10
 _BLOCK_SIZE: Final = 1 << _BLOCK_BITS
 _OFFSET_MASK: Final = _BLOCK_SIZE - 1

@@ -75,6 +75,8 @@ class DedupeWindow:
         """The group's number and the message's offset for each `dedupe_key`."""
         self._last_number = 0
         self._ids = 0
+        self.bytes_by_queue: dict[str, int] = {}
+        """The share of `memory_bytes` of each queue that has a group."""
 
     def find(self, key: bytes, now_ms: int) -> Mark | None:
         """Return the mark of a `dedupe_key`, or None if there is none or it has expired."""
@@ -89,6 +91,7 @@ class DedupeWindow:
         self._last_number += 1
         group = self._groups[self._last_number] = MarkGroup(self._last_number, queue, until_ms)
         self._order.append(group)
+        self.bytes_by_queue[queue] = self.bytes_by_queue.get(queue, 0) + GROUP_BYTES
         return group
 
     def add(self, key: bytes, group: MarkGroup, offset: int) -> None:
@@ -97,6 +100,7 @@ class DedupeWindow:
             self._table.add(key, group.number, offset)
             group.ids += 1
             self._ids += 1
+            self.bytes_by_queue[group.queue] += ID_BYTES
 
     def sort(self) -> None:
         """Restore the expiry order after groups were added out of order."""
@@ -135,6 +139,9 @@ class DedupeWindow:
         for group in groups:
             if self._groups.pop(group.number, None) is not None:
                 self._ids -= group.ids
+                group_bytes = GROUP_BYTES + ID_BYTES * group.ids
+                if remaining := self.bytes_by_queue.pop(group.queue) - group_bytes:
+                    self.bytes_by_queue[group.queue] = remaining
                 if group.lsn:
                     mark_lsns.append(group.lsn)
         if groups and not self._groups:  # Only insertions reclaim the table's memory.

@@ -27,7 +27,7 @@ from itertools import chain
 import msgspec
 
 from message_queue.core.delivery.acks import AckHandler
-from message_queue.core.delivery.backlog import IndexChunk, IndexView
+from message_queue.core.delivery.backlog import INDEX_ROW_BYTES, IndexChunk, IndexView
 from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_key
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
@@ -59,7 +59,7 @@ from message_queue.core.delivery.proposals import (
     SettingChange,
     single_spans,
 )
-from message_queue.core.delivery.queue_table import SLICE_SIZE
+from message_queue.core.delivery.queue_table import ENTRY_BYTES, SLICE_SIZE
 from message_queue.core.delivery.results import (
     Configured,
     InvalidField,
@@ -519,6 +519,14 @@ class PartitionMachine:
     def memory_bytes(self) -> int:
         """The approximate memory used by messages and dedupe IDs. O(1)."""
         return self.queues.table.memory_bytes + self.dedupe_window.memory_bytes
+
+    def pinned_bytes(self, name: str) -> int:
+        """Return the approximate memory of a queue that cannot be evicted. O(1)."""
+        queue = self.queues.table.by_name.get(name)
+        message_bytes = (
+            INDEX_ROW_BYTES * queue.held + ENTRY_BYTES * sum(queue.counts) if queue else 0
+        )
+        return message_bytes + self.dedupe_window.bytes_by_queue.get(name, 0)
 
     @property
     def last_lsn(self) -> int:

@@ -342,7 +342,7 @@ async def test_full_node_rejects_produces_but_accepts_acks(
     idempotent = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert (await node.execute(idempotent)).status == 201
     node.disk = disk
-    node.memory.full = disk is DiskState.HEALTHY
+    node.memory.used = 2 * node.memory.limit if disk is DiskState.HEALTHY else 0
     response = await node.execute(Produce("q", (NewMessage(b"1"),)))
     assert response.status == status
     assert response.retry_after_s
@@ -379,9 +379,9 @@ def test_only_unevictable_state_counts_toward_memory_limit() -> None:
     memory = MemoryBudget(1 << 20)
     memory.update(message_bytes=2 << 20, index_bytes=100 << 20)
     assert not memory.keep_bodies
-    assert not memory.full, "a small body limit must not limit the number of messages"
+    assert memory.used < memory.limit, "a small body limit must not limit the number of messages"
     memory.update(message_bytes=200 << 20, index_bytes=100 << 20)
-    assert memory.full
+    assert memory.used > memory.limit
     memory.update(message_bytes=0, index_bytes=100 << 20)
     assert memory.keep_bodies
-    assert not memory.full
+    assert memory.used < memory.limit
