@@ -15,7 +15,7 @@ from nodekit.observability import request_log
 from nodekit.observability.logs import RateLimitedLogger
 from nodekit.system.process import loop_factory
 
-MODULES_ON_BOTH_LOOPS = ("test_tls", "test_connections", "test_multiplexing")
+MODULES_ON_BOTH_LOOPS = ("test_tls", "test_connections", "test_multiplexing", "test_peer_lookup")
 
 
 def pytest_asyncio_loop_factories(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,12 +11,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from nodekit.client import dns
 from nodekit.config.cluster_secret import ClusterSecret
 from nodekit.config.settings import TlsFiles
 from nodekit.config.tls import TlsContexts
 from nodekit.http.application import Api
 from nodekit.http.routes import Route
-from nodekit.peers import connections
+from nodekit.peers import connections, resolver
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
 from nodekit.peers.handshake import OUTDATED_PEER, Handshake, OutdatedPeerError, decode_first_frame
@@ -304,6 +306,20 @@ async def test_missing_peers_are_reported_with_reason(
         )
         assert "TLS handshake failed" in one.links.missing["four"]
         assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 3
+
+
+async def test_address_of_another_node_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: object) -> None:
+        raise socket.gaierror(socket.EAI_AGAIN, "no response")
+
+    addresses = await resolver.resolve("127.0.0.1", 0)
+    monkeypatch.setattr(resolver, "_last_known", {"localhost": addresses})
+    monkeypatch.setattr(dns, "resolve_in_thread", fail)
+    one, two = Peer("one"), Peer("two")
+    async with one.serving(), two.serving():
+        one.links.connect({"three": two.url})
+        await wait_until(lambda: "DNS lookup of localhost failed" in one.links.missing["three"])
+        assert len(one.rejections) == 1
 
 
 async def test_dialing_continues_after_an_unexpected_error() -> None:
