@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ SLOW_S: Final = 1.0  # An operation that takes longer counts as an outage for it
 PAUSE_S: Final = 0.2  # Between two operations of one probe.
 
 Operation = Callable[[], Awaitable[object]]
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +47,10 @@ class Probe:
                 await self._operation()
             except Exception as exc:  # noqa: BLE001 - every failure is recorded and reported
                 error = f"{type(exc).__name__}: {exc}"
-            self.attempts.append(Attempt(start_s, time.monotonic(), error))
+            attempt = Attempt(start_s, time.monotonic(), error)
+            self.attempts.append(attempt)
+            if not attempt.is_good:
+                log.warning("%s took %.1f s %s", self.name, attempt.end_s - start_s, error)
             await asyncio.sleep(PAUSE_S)
 
     def is_working(self, now_s: float) -> bool:

@@ -6,14 +6,17 @@ import asyncio
 import logging
 import math
 import time
-from contextlib import AsyncExitStack, closing
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from testkit import preload
 from testkit.cluster import Cluster, Reply, until
 from testkit.cluster.disks import SyncDelays, small_file_system
 from testkit.cluster.waiting import TIMEOUT_SCALE
+from testkit.fault_table.commands import Commands
 from testkit.fault_table.disk_faults import DISK_FAULTS
 from testkit.fault_table.faults import Target
 from testkit.fault_table.kept_data import Check
@@ -37,12 +40,16 @@ EXPECTED_WARNINGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One experiment: a service, a fault, and the nodes that the fault involves."""
+    """One experiment: a service, a fault, and the nodes that the fault involves.
+
+    `scale` is the size of the preloaded data, or 0 for an empty cluster.
+    """
 
     service: str
     fault: str
     main: int
     other: int
+    scale: float = 0.0
 
     def __str__(self) -> str:
         return f"{self.service}-{self.fault}-{self.main}-{self.other}"
@@ -63,12 +70,23 @@ class Result:
     errors: tuple[str, ...]
 
 
+@contextmanager
+def logging_to(file: Path) -> Iterator[None]:
+    """Write the warnings of this process, which include those of the clients, to a file."""
+    with closing(logging.FileHandler(file, encoding="utf-8")) as handler:
+        handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
+        logging.root.addHandler(handler)
+        try:
+            yield
+        finally:
+            logging.root.removeHandler(handler)
+
+
 def execute(run: Run, directory: Path) -> Result:
     """Carry out a run. The logs of the nodes and clients go to a subdirectory of `directory`."""
     root = directory / str(run)
     root.mkdir(parents=True)
-    with closing(logging.FileHandler(root / "clients.log", encoding="utf-8")) as handler:
-        logging.basicConfig(format="%(asctime)s %(message)s", handlers=[handler], force=True)
+    with logging_to(root / "clients.log"):
         try:
             return asyncio.run(_execute(run, root))
         except AssertionError as error:  # The cluster did not start. Report the other runs anyway.
@@ -81,15 +99,20 @@ async def _execute(run: Run, root: Path) -> Result:
     sync_delays = SyncDelays(root) if fault.disk else None
     async with AsyncExitStack() as cleanup:
         if fault.needs_small_disk:
-            cleanup.enter_context(small_file_system(root / f"data{victim}", SMALL_DISK_BYTES))
+            disk_bytes = SMALL_DISK_BYTES + int(run.scale * preload.DISK_BYTES)
+            cleanup.enter_context(small_file_system(root / f"data{victim}", disk_bytes))
         cluster = await cleanup.enter_async_context(workload.create_cluster(root, sync_delays))
+        data = None
+        if run.scale:
+            client = await cleanup.enter_async_context(workload.create_clients(cluster)[0])
+            data = preload.DATA_SETS[run.service](client, run.scale)
+            await data.store()
         await workload.prepare(cluster, run.main)
         probes, clients = [], workload.create_clients(cluster)
         for number, client in enumerate(clients):
             await cleanup.enter_async_context(client)
             session = Session(cluster, run.main, client, f"client{number}", cleanup)
-            for name, operation in (await workload.operations(session)).items():
-                probes.append(Probe(f"{name} (client {number})", operation))
+            probes += await workload.create_probes(session, data)
         check = await workload.keep_data(clients[0]) if fault.disk else None
         target = Target(cluster, run.main, run.other, victim, sync_delays, workload.data_files)
         async with asyncio.TaskGroup() as group:
@@ -102,6 +125,12 @@ async def _execute(run: Run, root: Path) -> Result:
                 await _require_repair(run, target, check)
             except (AssertionError, TimeoutError) as error:
                 return Result(math.inf, "the repair", (repr(error), *result.errors))
+        if data is not None and math.isfinite(result.outage_s):
+            commands = Commands(workload, root, cluster.urls[: len(clients)])
+            try:
+                await data.verify(commands.run)
+            except (AssertionError, ExceptionGroup) as error:
+                return Result(math.inf, "the preloaded data", (repr(error), *result.errors))
     return result
 
 

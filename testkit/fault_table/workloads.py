@@ -20,8 +20,9 @@ from typing import Any, Final
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.cluster.disks import SyncDelays
 from testkit.fault_table.kept_data import Check, keep_locks, keep_messages, keep_values
-from testkit.fault_table.outages import Operation
+from testkit.fault_table.outages import Operation, Probe
 from testkit.fixtures.services import LAYOUTS, TOKEN
+from testkit.preload import DataSet
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CLUSTER_SIZE: Final = 3
@@ -49,7 +50,7 @@ class Session:
     cleanup: AsyncExitStack
 
 
-async def _get(cluster: Cluster, index: int, path: str, **query: Any) -> Any:
+async def get_json(cluster: Cluster, index: int, path: str, **query: Any) -> Any:
     """Return a node's JSON response, or an empty dict if the request fails."""
     async with cluster.client(index) as client:
         reply = await client.get(path, **query)
@@ -62,7 +63,7 @@ async def _get(cluster: Cluster, index: int, path: str, **query: Any) -> Any:
 async def _make_leader(cluster: Cluster, main: int) -> None:
     async def is_leader() -> bool:
         for index in range(cluster.size):
-            if (await _get(cluster, index, "/status")).get("state") != "LEADER":
+            if (await get_json(cluster, index, "/status")).get("state") != "LEADER":
                 continue
             if index == main:
                 return True
@@ -116,7 +117,7 @@ async def _find_queue(session: Session) -> str:
 
     async def try_next_name() -> str | None:
         name = next(names)
-        for partition in (await _get(session.cluster, 0, "/ring", queue=name)).get(
+        for partition in (await get_json(session.cluster, 0, "/ring", queue=name)).get(
             "partitions", ()
         ):
             # Ownership moves to the first replica, so any other owner is only temporary.
@@ -165,7 +166,7 @@ async def _cache_operations(session: Session) -> dict[str, Operation]:
 
 async def _wait_for_backups(cluster: Cluster) -> None:
     async def is_in_sync() -> bool:
-        statuses = [await _get(cluster, index, "/status") for index in range(cluster.size)]
+        statuses = [await get_json(cluster, index, "/status") for index in range(cluster.size)]
         return all(status and status["backups"]["state"] == "in_sync" for status in statuses)
 
     await until(is_in_sync, "every key to have a backup")
@@ -182,7 +183,7 @@ def _store_flags(view: NodeView) -> list[str]:
 
 async def _wait_for_witness(cluster: Cluster, main: int = 0) -> None:
     async def is_ready() -> bool:
-        statuses = [await _get(cluster, index, "/status") for index in range(WITNESS)]
+        statuses = [await get_json(cluster, index, "/status") for index in range(WITNESS)]
         return all(status and status["witness"]["failover_ready"] for status in statuses)
 
     await until(is_ready, "the pair to be ready for a failover")
@@ -253,16 +254,23 @@ class Workload:
             namespaces=True,
         )
 
-    def create_clients(self, cluster: Cluster) -> list[Any]:
+    def create_clients(self, cluster: Cluster, checkout: Path = ROOT) -> list[Any]:
         """Return one client for each node that serves clients, with that node's URL first."""
         layout = LAYOUTS[self.service]
-        if (import_path := str((ROOT / self.main_file).parent)) not in sys.path:
-            sys.path.append(import_path)
+        if (import_path := str((checkout / self.main_file).parent)) not in sys.path:
+            sys.path.insert(0, import_path)
         module, urls = import_module(f"{layout.package}.client"), cluster.urls[: len(layout.nodes)]
         return [
             layout.client(module, urls[first:] + urls[:first], cluster.root)
             for first in range(len(urls))
         ]
+
+    async def create_probes(self, session: Session, data: DataSet | None) -> list[Probe]:
+        """Return the probes of one client. One of them uses the preloaded data, if there is any."""
+        operations = await self.operations(session)
+        if data is not None:
+            operations[f"use the {data.unit}"] = lambda: data.touch(session.client)
+        return [Probe(f"{name} ({session.name})", item) for name, item in operations.items()]
 
 
 WORKLOADS: Final = {
