@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from random import Random
 from typing import Any, ClassVar, Final, TypeVar
 
@@ -89,11 +90,9 @@ def _require_same(unit: str, expected: Iterable[object], actual: Iterable[object
 
 
 class DataSet(ABC):
-    """The preloaded data of one service.
+    """The preloaded data of one service. Its methods take an open asyncio client of the service.
 
     Args:
-        client: The service's asyncio client. It must stay open while the data is needed, because
-            a lock client releases its locks when it closes.
         scale: The factor for `full_size` and `SINGLE_WRITES`.
 
     Attributes:
@@ -105,8 +104,7 @@ class DataSet(ABC):
     full_size: ClassVar[int]
     batch_size: ClassVar[int]
 
-    def __init__(self, client: Any, scale: float) -> None:
-        self._client = client
+    def __init__(self, scale: float) -> None:
         self._rng = Random(0)
         self.size = math.ceil(self.full_size * scale)
         self.single_writes = math.ceil(SINGLE_WRITES * scale)
@@ -114,28 +112,28 @@ class DataSet(ABC):
     def __str__(self) -> str:
         return f"{self.size:,} {self.unit}"
 
-    async def store(self) -> None:
-        """Store all items in batches."""
-        await _for_each(self._batches(), self._store_batch, BATCH_WRITERS)
+    async def store(self, client: Any) -> None:
+        """Store all items in batches. Locks stay held only until this client closes."""
+        await _for_each(self._batches(), partial(self._store_batch, client), BATCH_WRITERS)
 
     def _batches(self) -> list[range]:
         starts = range(0, self.size, self.batch_size)
         return [range(start, min(start + self.batch_size, self.size)) for start in starts]
 
     @abstractmethod
-    async def _store_batch(self, numbers: range) -> None:
+    async def _store_batch(self, client: Any, numbers: range) -> None:
         """Store some items with one call."""
 
     @abstractmethod
-    async def write_singly(self) -> None:
+    async def write_singly(self, client: Any) -> None:
         """Send the writes that a stopped node misses. Each is a request of its own."""
 
     @abstractmethod
     async def touch(self, client: Any) -> None:
-        """Make a call that depends on some of the items, through another client."""
+        """Make a call that depends on some of the items."""
 
     @abstractmethod
-    async def verify(self, run: RunCommand) -> None:
+    async def verify(self, client: Any, run: RunCommand) -> None:
         """Raise `AssertionError` unless every item is intact. This changes no data."""
 
 
@@ -150,21 +148,21 @@ class HeldLocks(DataSet):
     full_size = 30_000
     batch_size = 64
 
-    def __init__(self, client: Any, scale: float) -> None:
-        super().__init__(client, scale)
+    def __init__(self, scale: float) -> None:
+        super().__init__(scale)
         self.lease_ms = 10_000
         self._handles: list[Any] = []
 
-    async def _store_batch(self, numbers: range) -> None:
+    async def _store_batch(self, client: Any, numbers: range) -> None:
         # With an owner of its own, a batch does not list the earlier ones for deadlock detection.
-        lock = self._client.locks(list(map(_key, numbers)), ttl_ms=self.lease_ms, owner=numbers)
+        lock = client.locks(list(map(_key, numbers)), ttl_ms=self.lease_ms, owner=numbers)
         self._handles.append(await lock.acquire_handle())
 
-    async def write_singly(self) -> None:
+    async def write_singly(self, client: Any) -> None:
         """Acquire and release other locks. Each cycle is two writes."""
 
         async def cycle(number: int) -> None:
-            async with self._client.lock(f"single-{number}"):
+            async with client.lock(f"single-{number}"):
                 pass
 
         await _for_each(range(math.ceil(self.single_writes / 2)), cycle, WRITERS)
@@ -174,7 +172,7 @@ class HeldLocks(DataSet):
         name = _key(self._rng.randrange(self.size))
         assert await client.holders(name), f"{name} has no holder"
 
-    async def verify(self, run: RunCommand) -> None:
+    async def verify(self, client: Any, run: RunCommand) -> None:
         """Require that each lock has its original fencing token, and that no lease was lost."""
         lost = [handle.names[0] for handle in self._handles if handle.lost]
         assert not lost, f"the client has lost the leases of {len(lost)} batches, such as {lost[0]}"
@@ -202,9 +200,9 @@ class QueuedMessages(DataSet):
         queue = BACKLOG_QUEUES[cycle % len(BACKLOG_QUEUES)]
         return queue, f"group-{batch}" if kind == 0 else None, kind == 1, kind == 2
 
-    async def _store_batch(self, numbers: range) -> None:
+    async def _store_batch(self, client: Any, numbers: range) -> None:
         queue, group_id, has_delay, has_ttl = self._describe(numbers[0])
-        await self._client.produce_many(
+        await client.produce_many(
             queue,
             list(map(_value, numbers)),
             group_id=group_id,
@@ -212,7 +210,7 @@ class QueuedMessages(DataSet):
             ttl_ms=DAY_MS if has_ttl else None,
         )
 
-    async def write_singly(self) -> None:
+    async def write_singly(self, client: Any) -> None:
         """Produce messages to other queues, and then consume them all.
 
         The client merges concurrent produces to one queue into a batch, so each queue has a single
@@ -223,12 +221,12 @@ class QueuedMessages(DataSet):
 
         async def produce(queue: str) -> None:
             for number in range(count):
-                await self._client.produce(queue, number)
+                await client.produce(queue, number)
 
         async def consume(queue: str) -> None:
             remaining = set(range(count))
             async with (
-                aclosing(self._client.consume(queue, prefetch=100)) as messages,
+                aclosing(client.consume(queue, prefetch=100)) as messages,
                 asyncio.TaskGroup() as acks,
             ):
                 while remaining:
@@ -243,7 +241,7 @@ class QueuedMessages(DataSet):
         """Add a message to every backlog, because each has an owner that must be ready."""
         await asyncio.gather(*(client.produce(queue, None) for queue in BACKLOG_QUEUES))
 
-    async def verify(self, run: RunCommand) -> None:
+    async def verify(self, client: Any, run: RunCommand) -> None:
         """Require that a backup has each message once, with its group, its delay and its TTL."""
         expected = ((_value(number), *self._describe(number)) for number in range(self.size))
         actual = (
@@ -263,8 +261,8 @@ class QueuedMessages(DataSet):
 class _Values(DataSet):
     """Keys and values. The single writes replace values, so a stale copy fails `verify`."""
 
-    def __init__(self, client: Any, scale: float) -> None:
-        super().__init__(client, scale)
+    def __init__(self, scale: float) -> None:
+        super().__init__(scale)
         self._version = 1  # Of the first `single_writes` values. All others stay at version 1.
 
     def _items(self, numbers: Sequence[int]) -> dict[str, str]:
@@ -277,23 +275,23 @@ class _Values(DataSet):
     async def _read(self, client: Any, keys: Sequence[str]) -> dict[str, Any]:
         """Return the values of those keys that exist."""
 
-    async def write_singly(self) -> None:
+    async def write_singly(self, client: Any) -> None:
         """Replace the first values."""
         self._version += 1
         items = self._items(range(self.single_writes)).items()
-        await _for_each(items, lambda item: self._client.set(*item), WRITERS)
+        await _for_each(items, lambda item: client.set(*item), WRITERS)
 
     async def touch(self, client: Any) -> None:
         """Read a few random keys."""
         keys = {_key(self._rng.randrange(self.size)) for _ in range(4)}
         _require_same(self.unit, keys, iter(await self._read(client, list(keys))))
 
-    async def verify(self, run: RunCommand) -> None:
+    async def verify(self, client: Any, run: RunCommand) -> None:
         """Read every value."""
 
         async def verify_batch(numbers: range) -> None:
             expected = self._items(numbers)
-            actual = await self._read(self._client, list(expected))
+            actual = await self._read(client, list(expected))
             _require_same(self.unit, expected.items(), actual.items())
 
         await _for_each(self._batches(), verify_batch, BATCH_WRITERS)
@@ -306,8 +304,8 @@ class CacheKeys(_Values):
     full_size = 300_000
     batch_size = 1000
 
-    async def _store_batch(self, numbers: range) -> None:
-        await self._client.set_many(self._items(numbers))
+    async def _store_batch(self, client: Any, numbers: range) -> None:
+        await client.set_many(self._items(numbers))
 
     async def _read(self, client: Any, keys: Sequence[str]) -> dict[str, Any]:
         return dict(await client.get_many(keys))
@@ -320,9 +318,9 @@ class Secrets(_Values):
     full_size = 100_000
     batch_size = 500
 
-    async def _store_batch(self, numbers: range) -> None:
+    async def _store_batch(self, client: Any, numbers: range) -> None:
         items = self._items(numbers).items()
-        await self._client.txn({"op": "set", "key": key, "value": value} for key, value in items)
+        await client.txn({"op": "set", "key": key, "value": value} for key, value in items)
 
     async def _read(self, client: Any, keys: Sequence[str]) -> dict[str, Any]:
         values = {}

@@ -169,7 +169,7 @@ class _StoreCluster(RoutineCluster):
         (directory / f"audit/anchors-node{index}.jsonl").unlink(missing_ok=True)
 
     async def add_member(self) -> None:
-        """Replace the replica with the spare node, whose address the primary needs a restart for."""
+        """Replace the replica with the spare node, and restart the primary with its address."""
         primary = self._configured_primary = await self.find_main()
         await self.stop(self.next_after(primary))
         self.members = [primary, SPARE]

@@ -9,8 +9,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from testkit.cluster import until
 from testkit.fault_table.outages import Probe
@@ -32,27 +33,32 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """A running cluster with its data and its traffic."""
+    """A running cluster with its data and its traffic.
+
+    `client` has stored the data and sends the single writes. The probes have their own clients.
+    """
 
     nodes: RoutineCluster
     data: DataSet
+    client: Any
     probes: Sequence[Probe]
 
     async def wait_for_calls(self) -> None:
         """Wait until each probe has made several new calls, of which the last has succeeded."""
         targets = {probe: len(probe.attempts) + CALLS_PER_PHASE for probe in self.probes}
-        for probe, target in targets.items():
-            await until(
-                lambda: len(probe.attempts) >= target and not probe.attempts[-1].error,  # noqa: B023 - awaited at once
-                f"{probe.name} to work",
-                timeout_s=RECOVERY_TIMEOUT_S,
-            )
+
+        def has_worked(probe: Probe) -> bool:
+            return len(probe.attempts) >= targets[probe] and not probe.attempts[-1].error
+
+        for probe in self.probes:
+            subject = f"{probe.name} to work"
+            await until(partial(has_worked, probe), subject, timeout_s=RECOVERY_TIMEOUT_S)
 
 
 async def _stop_and_miss_writes(scene: Scene, main: int) -> None:
     await scene.nodes.stop(main)
     async with asyncio.timeout(5 * RECOVERY_TIMEOUT_S):
-        await scene.data.write_singly()
+        await scene.data.write_singly(scene.client)
 
 
 async def _kill(scene: Scene, main: int) -> None:
@@ -166,10 +172,10 @@ async def _run(
     workload, cluster = WORKLOADS[service], nodes.cluster
     await nodes.start_all()
     async with AsyncExitStack() as cleanup:
-        client = workload.create_clients(cluster, checkout)[0]
-        data = DATA_SETS[service](await cleanup.enter_async_context(client), scale)
+        loader = await cleanup.enter_async_context(workload.create_clients(cluster, checkout)[0])
+        data = DATA_SETS[service](scale)
         log.warning("store %s", data)
-        await data.store()
+        await data.store(loader)
         await nodes.wait_settled()
         probes = []
         for number, client in enumerate(workload.create_clients(cluster, checkout)):
@@ -177,7 +183,7 @@ async def _run(
             # Every node is the main node of one session, so that any event affects some calls.
             session = Session(cluster, number, client, f"client{number}", cleanup)
             probes += await workload.create_probes(session, data)
-        scene = Scene(nodes, data, probes)
+        scene = Scene(nodes, data, loader, probes)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(probe.run()) for probe in probes]
             await scene.wait_for_calls()
@@ -186,7 +192,7 @@ async def _run(
             for task in tasks:
                 task.cancel()
         log.warning("verify %s", data)
-        await data.verify(nodes.commands.run)
+        await data.verify(loader, nodes.commands.run)
         log.warning("the data is intact")
 
 

@@ -105,8 +105,8 @@ async def _execute(run: Run, root: Path) -> Result:
         data = None
         if run.scale:
             client = await cleanup.enter_async_context(workload.create_clients(cluster)[0])
-            data = preload.DATA_SETS[run.service](client, run.scale)
-            await data.store()
+            data = preload.DATA_SETS[run.service](run.scale)
+            await data.store(client)
         await workload.prepare(cluster, run.main)
         probes, clients = [], workload.create_clients(cluster)
         for number, client in enumerate(clients):
@@ -128,7 +128,7 @@ async def _execute(run: Run, root: Path) -> Result:
         if data is not None and math.isfinite(result.outage_s):
             commands = Commands(workload, root, cluster.urls[: len(clients)])
             try:
-                await data.verify(commands.run)
+                await data.verify(clients[0], commands.run)
             except (AssertionError, ExceptionGroup) as error:
                 return Result(math.inf, "the preloaded data", (repr(error), *result.errors))
     return result

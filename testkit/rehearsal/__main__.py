@@ -16,6 +16,7 @@ from testkit.cluster import namespaces_unavailable
 from testkit.cluster.disks import disk_faults_unavailable
 from testkit.cluster.wall_clocks import find_libfaketime
 from testkit.fault_table.workloads import ROOT
+from testkit.preload import add_preload_option
 from testkit.rehearsal import plan
 from testkit.rehearsal.run import rehearse
 
@@ -67,6 +68,7 @@ def main() -> int:
         metavar="STEP",
         help="run these steps after the upgrades, instead of random ones: %(choices)s",
     )
+    add_preload_option(parser)
     arguments = parser.parse_args()
     if ISOLATED not in os.environ:
         if reason := find_missing_requirement():
@@ -76,7 +78,7 @@ def main() -> int:
     subprocess.run(["mount", "-t", "tmpfs", "rehearsal", "/dev/shm"], check=True)  # noqa: S108 - a private mount
     chosen_steps = [plan.STEPS[name] for name in arguments.steps or ()]
     steps = chosen_steps or plan.draw_steps(arguments.seed)
-    return 0 if rehearse(arguments.seed, arguments.minutes, steps) else 1
+    return 0 if rehearse(arguments.seed, arguments.minutes, steps, arguments.preload) else 1
 
 
 if __name__ == "__main__":

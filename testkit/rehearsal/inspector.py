@@ -15,6 +15,7 @@ from testkit.rehearsal.checks import access, fencing, logs, old_data, outages, r
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.shop import LEASE_S, database
+from testkit.rehearsal.steps.missed_writes import MISSED_WRITES
 from testkit.rehearsal.steps.step import Step
 from testkit.rehearsal.steps.upgrades import UPGRADES
 from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S
@@ -63,7 +64,8 @@ class Inspector:
         self._check_outages()
         self._check_logs(may_stop_celery=self._last_inspection_s < self._celery_may_stop_until_s)
         self._last_inspection_s = time.monotonic()
-        if step not in UPGRADES:  # Two releases need different amounts.
+        # Two releases need different amounts, and the missed writes add to the data.
+        if step not in (*UPGRADES, *MISSED_WRITES):
             await asyncio.to_thread(self._check_resources)
 
     async def _wait_for_application(self) -> None:

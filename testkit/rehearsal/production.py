@@ -20,6 +20,7 @@ from testkit.rehearsal.deployment.queue import QueueService
 from testkit.rehearsal.deployment.service import POLL_S, Service
 from testkit.rehearsal.deployment.store import StoreService
 from testkit.rehearsal.deployment.workspace import Workspace
+from testkit.rehearsal.preloaded_data import PreloadedData
 from testkit.rehearsal.shop import database
 from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S, Traffic
 
@@ -49,6 +50,7 @@ class Production:
         self.prometheus = Prometheus(workspace, services)
         self.application = Application(workspace, services, self.proxy)
         self.traffic = Traffic(workspace, self.application.sites)
+        self.preloaded_data = PreloadedData(workspace.scale)
         self.signing_key = workspace.add_secret("a SECRET_KEY", secrets.token_hex())
         self.downtimes: dict[str, dict[Interval, float]] = defaultdict(dict)
         self.split_leadership: list[Interval] = []

@@ -4,8 +4,9 @@ import math
 
 import pytest
 
-from testkit.fault_table.__main__ import format_table
+from testkit.fault_table.__main__ import find_problems, format_table
 from testkit.fault_table.outages import Attempt, Probe
+from testkit.fault_table.routine_events import Report, Row
 from testkit.fault_table.runs import Result, Run
 
 
@@ -43,3 +44,21 @@ def test_cell_shows_the_worst_run() -> None:
     }
     cells = [cell.strip() for cell in format_table(results).splitlines()[-1].split("|")]
     assert cells[2:4] == ["1.3 s", "no recovery"]
+
+
+@pytest.mark.parametrize(
+    ("attempt", "problems"),
+    [
+        (Attempt(10, 12.9), []),
+        (Attempt(1, 9, "before the event"), []),
+        (Attempt(9, 12.5), ["restart: probe took 3.5 s"]),
+        (Attempt(11, 11.1, "refused"), ["restart: probe: refused"]),
+    ],
+)
+def test_routine_event_fails_if_a_call_fails_or_is_slow(attempt, problems) -> None:
+    row = Row.of("restart", [probe_with(attempt, Attempt(13, 13.1))], 10, recovery_s=1)
+    assert find_problems(Report([row])) == problems
+
+
+def test_lost_data_fails_the_routine_table() -> None:
+    assert find_problems(Report([], "a key is missing")) == ["a key is missing"]

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from testkit import preload
 from testkit.cluster.disks import small_file_system
 from testkit.fault_table.workloads import ROOT, WORKLOADS
 from testkit.fixtures.services import LAYOUTS
@@ -62,21 +63,24 @@ class Workspace:
         timeline: The events so far.
         secrets: Every secret that the run has used, with a description. No log may contain one.
         cleanup: Receives whatever must be stopped or unmounted at the end.
+        scale: The size of the preloaded data, or 0 if there is none.
     """
 
-    def __init__(self, root: Path, timeline: Timeline, cleanup: ExitStack) -> None:
+    def __init__(self, root: Path, timeline: Timeline, cleanup: ExitStack, scale: float) -> None:
         self.root = root
         self.shop = root / "shop"
         self.previous_release = root / "previous-release"
         self.timeline = timeline
         self.secrets: dict[str, str] = {}
         self.cleanup = cleanup
+        self.scale = scale
         self.mount_disk(self.shop)
         self.mount_disk(self.previous_release)
 
     def mount_disk(self, directory: Path) -> None:
         """Create a directory on a file system of its own, which no other run can slow down."""
-        self.cleanup.enter_context(small_file_system(directory, DISK_BYTES))
+        size_bytes = DISK_BYTES + int(self.scale * preload.DISK_BYTES)
+        self.cleanup.enter_context(small_file_system(directory, size_bytes))
 
     def extract_previous_release(self) -> None:
         """Extract the previous release from the repository's history."""

@@ -115,7 +115,11 @@ async def recover_lost_disk(production: Production, rng: Random) -> None:
 @asynccontextmanager
 async def _loss_of_values(production: Production) -> AsyncIterator[None]:
     """Allow a block to lose any value. The customers log in again afterward."""
-    async with production.traffic.paused("cache"), production.downtime(production.cache):
+    async with (
+        production.preloaded_data.allow_loss(production.cache),
+        production.traffic.paused("cache"),
+        production.downtime(production.cache),
+    ):
         yield
         await production.cache.wait_healthy()
         await old_data.write(production.cache)

@@ -145,7 +145,7 @@ async def back_up_and_restore(production: Production, rng: Random) -> None:
 async def raise_tokens(production: Production, rng: Random) -> None:
     """Lose all disks without a backup, which loses all locks, and raise the fencing tokens."""
     lock = production.lock
-    async with _disaster(production):
+    async with production.preloaded_data.allow_loss(lock), _disaster(production):
         await _start_empty_cluster(lock)
         await lock.run("lock-manager raise-tokens")
     await old_data.write(lock)

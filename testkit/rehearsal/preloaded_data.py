@@ -1,0 +1,80 @@
+"""The data sets of `testkit.preload` in a rehearsal."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from importlib import import_module
+from typing import Any, Final
+
+from testkit.fault_table.workloads import ROOT, WORKLOADS
+from testkit.fixtures.services import LAYOUTS
+from testkit.preload import DATA_SETS, DataSet, HeldLocks
+from testkit.rehearsal.deployment.service import Service
+
+LEASE_MS: Final = 300_000  # Longer than any downtime, so that the preloaded locks stay held.
+CLIENT_CLASSES: Final = {"lock": "LockClient", "queue": "QueueClient", "cache": "CacheClient"}
+
+
+def _create_client(service: Service, urls: Sequence[str] = ()) -> Any:
+    """Return the operator's asyncio client, by default for the current members."""
+    if (import_path := str((ROOT / WORKLOADS[service.name].main_file).parent)) not in sys.path:
+        sys.path.append(import_path)
+    module = import_module(f"{LAYOUTS[service.name].package}.client")
+    urls = urls or [node.url for node in service.nodes]
+    if service.name == "secure":
+        trust = module.Trust(cert=service.trust_file)
+        return module.SecureClient(urls, lambda: service.admin_token, tls=trust)
+    client_class = getattr(module, CLIENT_CLASSES[service.name])
+    return client_class(urls, token=lambda: service.admin_token, tls=service.trust_file)
+
+
+class PreloadedData:
+    """The data sets of all services. With a scale of 0, there are none."""
+
+    def __init__(self, scale: float) -> None:
+        self._scale = scale
+        self._data_sets: dict[Service, DataSet] = {}
+        self._lease_holders: dict[Service, AsyncExitStack] = defaultdict(AsyncExitStack)
+
+    async def store(self, service: Service) -> None:
+        """Store a service's data set."""
+        if not self._scale:
+            return
+        data = self._data_sets[service] = DATA_SETS[service.name](self._scale)
+        service.workspace.timeline.announce(f"store {data}")
+        if isinstance(data, HeldLocks):
+            data.lease_ms = LEASE_MS
+            # This client renews the leases wherever the nodes move.
+            client = _create_client(service, service.machines.cluster.urls)
+            await data.store(await self._lease_holders[service].enter_async_context(client))
+        else:
+            async with _create_client(service) as client:
+                await data.store(client)
+
+    async def write_singly(self, service: Service) -> None:
+        """Send the writes that a stopped node misses."""
+        async with _create_client(service) as client:
+            await self._data_sets[service].write_singly(client)
+
+    async def verify(self, service: Service) -> None:
+        """Require that a service's data set is intact."""
+        if data := self._data_sets.get(service):
+            service.workspace.timeline.announce(f"verify {data}")
+            async with _create_client(service) as client:
+                await data.verify(client, lambda text: service.run(f"{service.command} {text}"))
+
+    @asynccontextmanager
+    async def allow_loss(self, service: Service) -> AsyncIterator[None]:
+        """Verify a data set before a block that may lose it, and store it again afterward."""
+        await self.verify(service)
+        yield
+        await self._lease_holders[service].aclose()
+        await self.store(service)
+
+    async def aclose(self) -> None:
+        """Release the preloaded locks."""
+        for holder in self._lease_holders.values():
+            await holder.aclose()
