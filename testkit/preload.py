@@ -302,7 +302,7 @@ class CacheKeys(_Values):
 
     unit = "cache keys"
     full_size = 300_000
-    batch_size = 1000
+    batch_size = 200  # Larger batches are no faster, and can time out on a busy machine.
 
     async def _store_batch(self, client: Any, numbers: range) -> None:
         await client.set_many(self._items(numbers))

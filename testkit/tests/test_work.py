@@ -1,3 +1,5 @@
+"""Tests for the check that work grows no faster than the data."""
+
 import pytest
 
 from testkit.sim.work import DATA_FACTOR, check_scaling, count_work
