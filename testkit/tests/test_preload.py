@@ -110,7 +110,7 @@ async def test_value_that_has_missed_a_single_write_fails():
 
 
 async def test_lock_with_another_fencing_token_fails():
-    rows = []
+    rows: list[dict[str, object]] = []
 
     def locks(names, **_):
         async def acquire_handle():
