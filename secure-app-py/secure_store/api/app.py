@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Awaitable, Coroutine, Sequence
 from typing import Any, cast
@@ -37,7 +38,11 @@ from secure_store.vendor.nodekit.http.application import (
 from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
 from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
-from secure_store.vendor.nodekit.observability.request_log import request_fields
+from secure_store.vendor.nodekit.observability.request_log import (
+    log_limit,
+    log_refusal,
+    request_fields,
+)
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +52,8 @@ SECURITY_HEADERS = (
 )
 # These errors reveal stored data, so they carry the same `X-Replication` header as a read.
 _REVEALING_STATUSES = (404, 409, 412)
+# How msgspec and the handlers describe a value that is too large, in a response with status 400.
+_EXCEEDED_LIMIT = re.compile(rb"<= \d|at most|not exceed")
 CONTEXT_KEY = web.RequestKey("context", RequestContext)
 _UNKNOWN_ROUTE = Route("*", "", lambda _: Response(b""), "", is_public=True, action="unknown")
 
@@ -213,6 +220,10 @@ class SecureApi(Api):
             fields = request_fields("internal_error", context.request_id, context.headers)
             log.error("unexpected error in %s", description, exc_info=exception, extra=fields)
             error = internal_error()
+        if error.status == 400 and _EXCEEDED_LIMIT.search(error.to_json()):
+            log_limit(
+                f"refused a request with status 400: a field of {context.action} is too large"
+            )
         return error
 
     # The aiohttp path, for streams and unusual requests
@@ -283,6 +294,7 @@ class SecureApi(Api):
     def _error_response(
         self, request: web.BaseRequest, context: RequestContext, error: ApiError
     ) -> web.StreamResponse:
+        log_refusal(error.status, error.to_json())
         self.counters.requests += 1
         self.counters.errors += 1
         return self.add_common_headers(self.format_error(request, error), context.request_id)

@@ -1,7 +1,8 @@
-"""AppRole login, with its rate limits. The native API and the Vault API share it."""
+"""AppRole login, with its limit on failures. The native API and the Vault API share it."""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import time
 
@@ -11,34 +12,31 @@ from secure_store.api import access, approle_registry, token_lifecycle
 from secure_store.api.approle_registry import AppRole, SecretId
 from secure_store.api.request import ANONYMOUS, RequestContext
 from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
-from secure_store.core.limiter import MAX_INVALID
 from secure_store.core.plan import CheckOp, ConsumeOp, Op
 from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOO_MANY_LOGINS = "Too many login attempts"
 DEFAULT_TTL_MS = 32 * 86_400_000  # Vault's default for both the TTL and the maximum TTL.
-MAX_LOGINS = 200  # Per client address and role ID, within the limiter's window.
+THROTTLE_DELAY_S = 1.0
 
 
 async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedToken:
     """Exchange a role ID and a secret ID for a token.
 
-    The rate limits apply to each pair of client address and role ID. They are checked before the
-    secret ID, so a client that is over a limit cannot find out whether a guess was right.
+    Many callers can share an address and a role ID, so their failures never reject a valid secret
+    ID. Once they exceed the limit, each login waits before its secret ID is checked. A client then
+    learns the result of only one guess per `THROTTLE_DELAY_S` on each of its open requests.
 
     Raises:
-        ApiError: 401 for wrong credentials, 421 on a replica, or 429.
+        ApiError: 401 for wrong credentials, 429 for too many of those, or 421 on a replica.
     """
     service = context.service
-    access.require_primary(service)
     # The hash keeps the size of the limiter's keys independent of the input.
     client = f"{context.remote} {hashlib.sha256(role_id.encode()).hexdigest()}"
-    wait_ms = service.limiter.wait_ms(f"failed logins {client}", MAX_INVALID, _monotonic_ms())
-    if wait_ms := wait_ms or service.limiter.record(
-        f"logins {client}", MAX_LOGINS, _monotonic_ms()
-    ):
-        raise access.throttled_error(service, TOO_MANY_LOGINS, wait_ms)
+    if service.limiter.wait_ms(client, _monotonic_ms()):
+        await asyncio.sleep(THROTTLE_DELAY_S)
+    access.require_primary(service)
 
     async def attempt() -> IssuedToken:
         context.principal = ANONYMOUS
@@ -91,7 +89,7 @@ def _count_failure(context: RequestContext, client: str, reason: str) -> ApiErro
     """Count a failed login, and return its error. Only the audit log receives the reason."""
     limiter = context.service.limiter
     context.detail = reason
-    limiter.record(f"failed logins {client}", MAX_INVALID, _monotonic_ms())
+    limiter.record_failure(client, _monotonic_ms())
     # The address's own counter limits a client that tries many role IDs.
     if wait_ms := limiter.record_failure(context.remote, _monotonic_ms()):
         return access.throttled_error(context.service, TOO_MANY_LOGINS, wait_ms)

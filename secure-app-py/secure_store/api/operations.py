@@ -287,10 +287,12 @@ def _build_idempotency(context: RequestContext, key: str, *, has_conditions: boo
     hasher, principal_name = service.authenticator.scope_hasher(), context.principal.name
     plain, grouped = hasher.hash(principal_name, key)
     if (numbered := parse_key(key)) is None:
-        return Idempotency(grouped, request_hash, expires_ms, plain)
+        return Idempotency(grouped, request_hash, expires_ms, plain, action=context.action)
     session_id, number = numbered
     session_hash = hasher.hash_session(principal_name, session_id)
-    return Idempotency(grouped, request_hash, expires_ms, plain, session_hash, number)
+    return Idempotency(
+        grouped, request_hash, expires_ms, plain, session_hash, number, context.action
+    )
 
 
 async def list_keys(context: RequestContext) -> Response:

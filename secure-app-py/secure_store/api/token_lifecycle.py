@@ -19,6 +19,7 @@ from secure_store.core.plan import AddOp, Op, OperationFailedError, RenewOp, Rev
 from secure_store.core.policy import Effect, check_role_name, find_deciding_rule
 from secure_store.core.tokens import TOKEN_PREFIX, with_static_names
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+from secure_store.vendor.nodekit.observability.request_log import log_limit
 
 Ceilings = tuple[tuple[str, ...], ...]
 
@@ -73,6 +74,7 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
         raise access.forbidden_error(access.ESCALATION)
     ceilings = tuple(dict.fromkeys((*principal.ceilings, principal.roles)))
     if len(ceilings) > MAX_CEILINGS:
+        log_limit(f"refused a token whose ancestors have more than {MAX_CEILINGS} sets of roles")
         raise access.forbidden_error("the chain of parent tokens is too long")
     return ceilings
 

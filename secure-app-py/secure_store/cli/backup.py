@@ -102,7 +102,8 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int
     )
     echo(
         "in a pair, give this node --replica and the other node --primary, whichever flags they "
-        "had before; the other node and the witness need empty data directories"
+        "had before; the other node and the witness need empty data directories, "
+        f"and with --require_prepared_dir also `{command_line('doctor --prepare')}`"
     )
     if not without_tokens:
         echo(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import click
@@ -17,8 +18,11 @@ from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError
 from secure_store.core import kv
 from secure_store.core.changes import (
+    AuditInfo,
+    CacheResponse,
     Change,
     Destroy,
+    Genesis,
     KeySettings,
     MarkDeleted,
     PutValue,
@@ -49,9 +53,12 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
     """Show the writes that were lost in a forced promotion.
 
     A replaced primary whose history has diverged saves its old database as a quarantined copy. This
-    command prints one JSON object for each set, delete and destroy that is in a copy but not in the
-    current store. Values are printed in plaintext. Token and policy changes are only counted.
+    command prints one JSON object for each set, delete and destroy that the other node never had.
+    Values are printed in plaintext. Token and policy changes are only counted.
     A version that was deleted or destroyed, or has expired, has "readable":false and a null value.
+
+    A change has "certain":false if the copy does not show whether both nodes had it. Do not repeat
+    such a change without checking it.
 
     FILES defaults to all quarantined copies in the data directory.
     """
@@ -62,31 +69,46 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
             raise ConfigError(f"{path} does not exist")
     other_changes = 0
     try:
-        current_store = Database(data_dir / "store.db", keyring)
-        current_view = _load_view(current_store)
-        for path in paths:
-            copy = Database(path, keyring)
-            copy_view = _load_view(copy)
-            for record in _iter_records(copy, max(0, copy.log_size()[0] - 1)):
-                if current_store.position(record.seq) == record.position:
-                    continue  # Both histories contain this record.
-                for change in decode_changes(record.payload):
-                    row = _describe_change(change, current_store)
-                    if row is not None and row["key"].startswith(INTERNAL_PREFIX):
-                        other_changes += 1
-                    elif row is not None:
-                        if isinstance(change, PutValue):
-                            row |= _describe_value(change, copy_view, current_view)
-                        line = {"file": path.name, "epoch": record.epoch, "seq": record.seq, **row}
-                        echo(msgspec.json.encode(line).decode())
-                    elif not isinstance(change, PutValue):
-                        other_changes += 1
-            copy.close()
-        current_store.close()
+        with closing(Database(data_dir / "store.db", keyring)) as current:
+            for path in paths:
+                with closing(Database(path, keyring)) as copy:
+                    other_changes += _print_lost_changes(copy, current)
     except (sqlite3.Error, CorruptDataError, msgspec.MsgspecError) as e:
         raise CommandError(str(e)) from None
-    warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, audit)")
+    warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, AppRoles)")
     return 0
+
+
+def _print_lost_changes(copy: Database, current: Database) -> int:
+    """Print the changes of keys that only the copy has. Return the number of other such changes."""
+    copy_view, current_view, other_changes = _load_view(copy), _load_view(current), 0
+    # The other node's history has only records of a later epoch after `start`. If the copy contains
+    # that record too, the hash chain proves that the two histories are equal up to it.
+    start = copy.load_state().epoch_start
+    shared_seq = start.seq if start and copy.position(start.seq) == start else 0
+    for record in _iter_records(copy, max(shared_seq, copy.log_size()[0] - 1)):
+        is_certain = start is not None and record.seq > start.seq
+        for change in decode_changes(record.payload):
+            if isinstance(change, AuditInfo | CacheResponse | Genesis) or (
+                not is_certain and _is_in_store(record, change, current)
+            ):
+                continue
+            row = _describe_change(change)
+            if row is None or row["key"].startswith(INTERNAL_PREFIX):
+                other_changes += 1
+                continue
+            if isinstance(change, PutValue):
+                row |= _describe_value(change, copy_view, current_view)
+            line = {"file": copy.path.name, "epoch": record.epoch, "seq": record.seq, **row}
+            echo(msgspec.json.encode(line if is_certain else {**line, "certain": False}).decode())
+    return other_changes
+
+
+def _is_in_store(record: Record, change: Change, store: Database) -> bool:
+    """Return whether a store still has a record, or the value that one of its changes has set."""
+    return store.position(record.seq) == record.position or (
+        isinstance(change, PutValue) and store.value(change.key, change.version) == change.value
+    )
 
 
 def _iter_records(database: Database, after_seq: int) -> Iterator[Record]:
@@ -127,12 +149,10 @@ def _full_value(text: bytes, copy: StoreView) -> bytes:
     return large_values.assemble(manifest, chunks) if all(chunks) else b"null"
 
 
-def _describe_change(change: Change, current_store: Database) -> dict[str, Any] | None:
-    """Return the fields to print, or None if the change affects no key or is already stored."""
+def _describe_change(change: Change) -> dict[str, Any] | None:
+    """Return the fields to print, or None if the change affects no key."""
     match change:
-        case PutValue(key, version, value, created_ms):
-            if current_store.value(key, version) == value:
-                return None
+        case PutValue(key, version, _, created_ms):
             return {
                 "change": "set",
                 "key": key,

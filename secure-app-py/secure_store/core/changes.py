@@ -153,6 +153,9 @@ class CacheResponse(msgspec.Struct, frozen=True, array_like=True, tag="remember"
     version: int  # 0 means none.
     expires_ms: int
     number: int = 0  # The request's number if `scope_hash` is that of a session, and otherwise 0.
+    # The request's audit action, which distinguishes the methods of one path. Release 0.5.0 ignores
+    # this field, and its responses have "", which matches any action.
+    action: str = ""
 
 
 class AuditInfo(msgspec.Struct, frozen=True, array_like=True, tag="audited"):

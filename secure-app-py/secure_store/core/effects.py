@@ -45,6 +45,10 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     # The epoch that this node leads or follows, or 0 while it is `UNJOINED`.
     # Invariant: it never falls, and the two nodes are never the primary of the same epoch.
     epoch: int = 0
+    # The last record that the primary had at its promotion. The replica stores it from each
+    # `Hello`, so that a quarantined copy shows where the histories have diverged. It is None if the
+    # primary was never promoted, was promoted by release 0.5.0 or earlier, or has accepted a loss.
+    epoch_start: Position | None = None
     # The replica stores the mode from each `Hello`. The primary stores `STRICT` before it sends
     # that mode, and `AVAILABLE` only after the replica has stored it. A replica that has stored
     # `STRICT` can therefore rely on it for a promotion.

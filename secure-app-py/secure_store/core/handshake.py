@@ -41,6 +41,7 @@ def send_hello(state: PairState, effects: Effects, now_ms: int) -> None:
         requested_mode(state),
         state.desired.in_step,
         state.url,
+        state.durable.epoch_start,
     )
     send(state, effects, hello, now_ms)
 
@@ -130,7 +131,8 @@ def compare_logs(
     if our_position == peer_position:
         start_catchup(state, effects, peer_position, now_ms)
     elif peer_position.epoch < state.desired.epoch:
-        start_snapshot(state, effects, set_aside=True)
+        # A log that ends where this epoch has started is a prefix of ours, even if ours is trimmed.
+        start_snapshot(state, effects, set_aside=peer_position != state.desired.epoch_start)
     elif our_position is None:
         start_snapshot(state, effects, set_aside=False)
     else:

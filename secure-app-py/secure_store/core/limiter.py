@@ -1,4 +1,4 @@
-"""Rate limiting of invalid tokens and of logins, to slow down brute-force attacks and floods."""
+"""Rate limiting of invalid tokens and failed logins, to slow down guessing and floods."""
 
 from __future__ import annotations
 
@@ -18,24 +18,20 @@ class AuthFailureLimiter:
     def __init__(self) -> None:
         self._windows: OrderedDict[str, deque[int]] = OrderedDict()
 
-    def record_failure(self, address: str, now_ms: int) -> int:
-        """Count an invalid token. Return the milliseconds to wait if over the limit, or else 0."""
-        return self.record(address, MAX_INVALID, now_ms)
-
-    def record(self, counter: str, limit: int, now_ms: int) -> int:
-        """Count an event and return 0, or return the milliseconds to wait if over the limit."""
+    def record_failure(self, counter: str, now_ms: int) -> int:
+        """Count a failure and return 0, or return the milliseconds to wait if over the limit."""
         times = self._windows.setdefault(counter, deque())
         self._windows.move_to_end(counter)
         while len(self._windows) > MAX_ADDRESSES:
             self._windows.popitem(last=False)
-        wait_ms = self.wait_ms(counter, limit, now_ms)
+        wait_ms = self.wait_ms(counter, now_ms)
         if not wait_ms:
             times.append(now_ms)
         return wait_ms
 
-    def wait_ms(self, counter: str, limit: int, now_ms: int) -> int:
-        """Return the milliseconds until a counter is below `limit`, without counting an event."""
+    def wait_ms(self, counter: str, now_ms: int) -> int:
+        """Return the milliseconds until a counter is below the limit, without counting."""
         times = self._windows.get(counter, deque())
         while times and now_ms - times[0] >= WINDOW_MS:
             times.popleft()
-        return max(1, WINDOW_MS - (now_ms - times[0])) if len(times) >= limit else 0
+        return max(1, WINDOW_MS - (now_ms - times[0])) if len(times) >= MAX_INVALID else 0

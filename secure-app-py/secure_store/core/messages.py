@@ -47,6 +47,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     mode: Mode
     in_step: bool  # Whether the primary acknowledges only writes that the replica has.
     url: Annotated[str, Meta(max_length=512)]  # The primary's own URL.
+    epoch_start: Position | None = None  # See `DurableState`. Release 0.5.0 ignores and omits it.
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):

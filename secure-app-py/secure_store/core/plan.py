@@ -154,12 +154,13 @@ class Idempotency(msgspec.Struct, frozen=True):
     plain_scope_hash: bytes = b""  # Releases up to 0.5.0 may have stored the response under it.
     session_hash: bytes = b""  # Covers the principal and the session of a numbered request.
     number: int = 0  # The number within that session, or 0 for any other key.
+    action: str = ""  # See `CacheResponse`.
 
     def to_change(self, body: bytes, version: int) -> CacheResponse:
         """Return the change that caches the response."""
         name = self.session_hash if self.number else self.scope_hash
         return CacheResponse(
-            name, self.request_hash, 200, body, version, self.expires_ms, self.number
+            name, self.request_hash, 200, body, version, self.expires_ms, self.number, self.action
         )
 
 
@@ -270,6 +271,10 @@ class CachedResponse(Protocol):
     def number(self) -> int:
         """The request's number if the entry belongs to a session, and otherwise 0."""
 
+    @property
+    def action(self) -> str:
+        """The request's audit action, or "" if that is unknown."""
+
 
 class HeadView(Protocol):
     """The state after all appended records, including undecided ones."""
@@ -307,7 +312,8 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     if idempotency is not None:
         cached = find_cached_response(idempotency, view)
         if cached is not None and now_ms < cached.expires_ms:
-            if cached.request_hash != idempotency.request_hash:
+            is_same_action = cached.action in ("", idempotency.action)
+            if cached.request_hash != idempotency.request_hash or not is_same_action:
                 raise IdempotencyKeyReusedError
             return WritePlan((), cached.body, cached.version, replayed=True)
     write.authorize()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from secure_store import __version__
+from secure_store.api.watch import WatchHub
 from secure_store.config import Config
 from secure_store.core.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
@@ -51,6 +52,7 @@ class Health:
         role_monitor: RoleMonitor,
         master_key_monitor: MasterKeyMonitor,
         metrics: Metrics,
+        watches: WatchHub,
         tls: Tls,
         witness_tls: Tls | None,
         report_event: Callable[[str, str], None],
@@ -69,6 +71,7 @@ class Health:
         self._role_monitor = role_monitor
         self._master_key_monitor = master_key_monitor
         self._metrics = metrics
+        self._watches = watches
         self._common_metrics = CommonMetrics(
             "secure-store",
             config.node_id,
@@ -174,6 +177,7 @@ class Health:
         gauges["peer_directory_unusable"] = int(self._directory.is_peer_unusable())
         gauges["audit_seq"] = self._audit.seq
         gauges["tokens"] = len(self._engine.view.tokens.by_accessor)
+        gauges["watchers"] = len(self._watches.subscribers)
         gauges["data_keys"] = len(self._keyring.key_ids)
         if self._failover_monitor is not None:
             gauges["failover_ready"] = int(

@@ -12,6 +12,7 @@ from secure_store.config import Config, ConfigError, command_line
 from secure_store.node.engine import Engine
 from secure_store.storage.keyring import Keyring, replace_master
 from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.vendor.nodekit.observability.request_log import log_limit
 
 MAX_DATA_KEYS = 16
 
@@ -46,6 +47,7 @@ class KeyRotation:
             RotationRejectedError: The keys cannot be rotated now.
         """
         if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
+            log_limit(f"refused a rotation, because {MAX_DATA_KEYS} data keys are still in use")
             raise RotationRejectedError(
                 f"{MAX_DATA_KEYS} data keys are still in use: run {command_line('doctor')}"
             )

@@ -185,6 +185,7 @@ class StoreNode:
             tls=tls,
             witness_tls=witness_tls,
             metrics=self.metrics,
+            watches=self.watches,
             report_event=self.report_event,
         )
         self.dashboard = DashboardFeed(

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from secure_store.core.audit import FIRST_MAC, AuditLine, compute_mac, parse_line
 from secure_store.vendor.nodekit.system.files import (
@@ -211,14 +211,14 @@ def raw_lines(path: Path) -> Iterator[bytes]:
                 yield from f
 
 
-class LogTail:
-    """The end of a sink: its last complete entry, and any *torn* (incomplete) line after it."""
+class LogTail(NamedTuple):
+    """The end of a sink."""
 
-    def __init__(self, line: AuditLine | None, torn_line: bytes, *, is_chain_valid: bool) -> None:
-        self.seq = line.seq if line is not None else 0
-        self.mac = bytes.fromhex(line.mac) if line is not None else FIRST_MAC
-        self.torn_line = torn_line
-        self.is_chain_valid = is_chain_valid  # Whether the last line's MAC is correct.
+    seq: int  # The sequence number of the last complete entry, or 0 if there is none.
+    mac: bytes  # The MAC of that entry.
+    torn_line: bytes  # An incomplete line after it, or b"".
+    is_chain_valid: bool  # Whether the last complete line is an entry with the correct MAC.
+    is_foreign: bool  # Whether all entries that were checked have a MAC of another key.
 
 
 def read_tail(path: Path, key: bytes) -> LogTail:
@@ -227,27 +227,30 @@ def read_tail(path: Path, key: bytes) -> LogTail:
     complete_lines: list[bytes] = []
     for segment in reversed(segments(path)):
         with segment.open("rb") as f:
-            size = f.seek(0, os.SEEK_END)
-            f.seek(max(0, size - _TAIL_BYTES))
+            f.seek(max(0, f.seek(0, os.SEEK_END) - _TAIL_BYTES))
             *lines, rest = f.read().split(b"\n")
         if segment == path:
             torn_line = rest
         complete_lines = [line + b"\n" for line in lines] + complete_lines
         if len(complete_lines) >= 2:
             break
-    is_chain_valid = True
-    while complete_lines:
-        last = parse_line(complete_lines.pop())
-        if last is None:  # The line was tampered with. Continue from the last valid one.
-            is_chain_valid = False
-            continue
-        previous = parse_line(complete_lines[-1]) if complete_lines else None
-        previous_mac = bytes.fromhex(previous.line.mac) if previous is not None else FIRST_MAC
-        is_chain_valid = (
-            is_chain_valid and compute_mac(key, previous_mac, last.body).hex() == last.line.mac
-        )
-        return LogTail(last.line, torn_line, is_chain_valid=is_chain_valid)
-    return LogTail(None, torn_line, is_chain_valid=is_chain_valid)
+    # A line that cannot be parsed was tampered with. The log continues from the last one that can.
+    entries = list(filter(None, map(parse_line, complete_lines)))
+    macs = [FIRST_MAC, *(bytes.fromhex(entry.line.mac) for entry in entries)]
+    # The first entry here can be checked only if it starts the log.
+    checks = [
+        compute_mac(key, macs[index], entry.body) == macs[index + 1]
+        for index, entry in enumerate(entries)
+        if index or entry.line.seq == 1
+    ]
+    return LogTail(
+        entries[-1].line.seq if entries else 0,
+        macs[-1],
+        torn_line,
+        is_chain_valid=not complete_lines
+        or (checks[-1:] == [True] and parse_line(complete_lines[-1]) is not None),
+        is_foreign=bool(checks) and not any(checks),
+    )
 
 
 def remove_torn_line(path: Path, torn_line: bytes) -> None:

@@ -22,6 +22,7 @@ summarizes them after recovery.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -33,14 +34,20 @@ import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import AuditEntry, Checkpoint, LineEncoder
+from secure_store.storage.audit_archive import start_marker_path
 from secure_store.storage.audit_files import (
+    LogTail,
     Sink,
     entries_after,
     read_tail,
     remove_torn_line,
+    segments,
 )
 from secure_store.storage.audit_worker import ChainEnd, FlushUrgency, SinkWorker
 from secure_store.storage.keyring import Keyring
+from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
+
+log = logging.getLogger(__name__)
 
 WATCHDOG_INTERVAL_S = 0.1
 MAX_UNWRITTEN_ENTRIES = 50_000
@@ -128,7 +135,7 @@ class AuditLog:
             if sink.path.exists() and not sink.path.is_file():
                 raise ConfigError(f"audit file {sink.path}: not a regular file; move it elsewhere")
         try:
-            tails = [read_tail(sink.path, self._key) for sink in sinks]
+            tails = [_read_own_tail(sink.path, self._key) for sink in sinks]
             for sink, tail in zip(sinks, tails, strict=True):
                 if tail.torn_line:
                     remove_torn_line(sink.path, tail.torn_line)
@@ -453,6 +460,23 @@ class AuditLog:
                 who=f"node:{self._node_id}",
                 detail=f"{count} requests were refused while no audit file could be written",
             )
+
+
+def _read_own_tail(path: Path, key: bytes) -> LogTail:
+    """Return the end of a sink, after setting aside a log that another data directory has written.
+
+    Such a log remains after a restore or a lost disk. No key could verify a continuation of it.
+    """
+    if read_tail(path, key).is_foreign:
+        # The newest file moves last, so that the next start completes an interrupted move.
+        log.warning(
+            "%s was written with the keys of another data directory, so this node starts a new "
+            "log. The old one is unchanged in %s",
+            path,
+            set_aside(path.parent, [start_marker_path(path), *segments(path)]),
+            extra={"event": "audit_set_aside"},
+        )
+    return read_tail(path, key)
 
 
 def _resolve_waiters(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -> None:

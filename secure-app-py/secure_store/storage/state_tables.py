@@ -59,6 +59,7 @@ class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
     version: int
     expires_ms: int
     number: int = 0  # See `CacheResponse`.
+    action: str = ""  # See `CacheResponse`.
 
     @classmethod
     def from_change(cls, change: CacheResponse) -> StoredResponse:
@@ -70,6 +71,7 @@ class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
             change.version,
             change.expires_ms,
             change.number,
+            change.action,
         )
 
 

@@ -15,6 +15,7 @@ from secure_store.api.access import ESCALATION, INVALID_LOGIN, TOO_MANY_INVALID_
 from secure_store.api.request import Dialect, RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+from secure_store.vendor.nodekit.observability.request_log import log_refusal
 
 T = TypeVar("T")
 Duration = str | int | float | None  # A number of seconds, or text such as "1h30m".
@@ -139,6 +140,7 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
             # All clients of the relay share one address. After a restore, a 429 would keep their
             # agents from logging in again, and their retries would keep the limit exceeded.
             status, errors = 403, [INVALID_TOKEN, error.error]
+            log_refusal(error.status, error.to_json())
         case 401 | 403:
             status, errors = 403, [DENIED]
         case 404 if error.error == "Key not found":
@@ -181,7 +183,7 @@ def parse_duration(value: Duration) -> int:
     # A fraction of a millisecond would round to 0, which means "never".
     if ms and not 1 <= ms <= MAX_TTL_MS:
         raise ApiError(
-            400, f"a duration must be 0, or between 1ms and {format_duration(MAX_TTL_MS)}"
+            400, f"a duration must be 0, or at least 1ms and at most {format_duration(MAX_TTL_MS)}"
         )
     return int(ms)
 

@@ -107,15 +107,16 @@ def _describe(mount: str, enabled: Mapping[str, str]) -> dict[str, object]:
     }
 
 
+def _is_visible(request: RequestContext, mount: str) -> bool:
+    """Return whether the caller may use some key in a mount."""
+    allows_below = request.service.authorizer.allows_below
+    return any(allows_below(request.principal, verb, mount) for verb in _SECRET_VERBS)
+
+
 async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object]]:
     """Describe the root mount and the enabled mounts in which the caller may use some key."""
     _, enabled = await _read_enabled(request)
-    allows_below = request.service.authorizer.allows_below
-    visible = [
-        mount
-        for mount in enabled
-        if any(allows_below(request.principal, verb, mount) for verb in _SECRET_VERBS)
-    ]
+    visible = [mount for mount in enabled if _is_visible(request, mount)]
     return {f"{mount}/": _describe(mount, enabled) for mount in (ROOT_MOUNT, *visible)}
 
 
@@ -136,6 +137,14 @@ async def read_mount(request: RequestContext) -> Response:
     path = request.path_params["path"].strip("/")
     _, enabled = await _read_enabled(request)
     mount = next((mount for mount in (ROOT_MOUNT, *enabled) if _contains(mount, path)), None)
+    # A caller that manages mounts reads their descriptions back, even without access to any key.
+    if mount in enabled and not (
+        _is_visible(request, mount)
+        or request.service.authorizer.allows(request.principal, "admin", "admin")
+    ):
+        # Describe it as if it were not enabled. If a segment names an endpoint, keep its path,
+        # because the caller's next request would otherwise reach another key instead of a 403.
+        enabled, mount = {}, None if set(mount.split("/")).isdisjoint(SECRET_ENDPOINTS) else mount
     if mount is None:
         mount = _implicit_mount(path, request.headers.get("User-Agent", ""))
     data = _encode({**_describe(mount, enabled), "path": f"{mount}/"})

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.changes import KeySettings
+from secure_store.core.changes import KeySettings, decode_changes
 from secure_store.core.effects import Repair
 from secure_store.core.idempotency import ScopeHasher
 from secure_store.storage.commit_marker import read_marker
@@ -220,3 +220,13 @@ def test_state_with_the_replicas_log_id_is_readable() -> None:
     marker = read_marker(FIXTURES / "witness" / "replica_log_id")
     assert marker is not None
     assert (marker.state.peer_id, len(marker.state.peer_log_id)) == ("b", 32)
+
+
+def test_state_with_the_start_of_its_epoch_is_readable() -> None:
+    start = read_marker(FIXTURES / "epoch_start").state.epoch_start
+    assert (start.epoch, start.seq) == (1, 7)
+
+
+def test_response_with_an_action_is_readable() -> None:
+    (response,) = decode_changes((FIXTURES / "response_action.msgpack").read_bytes())
+    assert response.action == "vault/patch"

@@ -371,3 +371,25 @@ async def test_renewal_by_an_admin_fails_behind_a_revocation(pair: SimulatedPair
     pair.loop.net.heal()
     assert [reply.status for reply in await asyncio.gather(*requests)] == [204, 403]
     assert (await pair.get(pair.a, "/tokens")).json["tokens"] == []
+
+
+@simulated()
+async def test_hidden_mount_looks_as_if_it_were_not_enabled(pair: SimulatedPair) -> None:
+    async def read_mounts(token: str) -> list[object]:
+        paths = ("mounts/hr/pay", "mounts/hr/pay/tune", "internal/ui/mounts/hr/pay/x")
+        replies = [await pair.request(pair.a, "GET", f"/v1/sys/{p}", token=token) for p in paths]
+        return [reply.json["data"] for reply in replies]
+
+    pair.write_tokens(pair.a, {"nobody": "none", "reader": "user", "manager": "mounts"})
+    pair.a.send_sighup()
+    async with pair.client() as store:
+        await store.put_policy("mounts", [{"pattern": "admin", "verbs": ["admin"]}])
+    before = await read_mounts("nobody")
+    for mount in ("hr/pay", "hr/data/x"):
+        body = {"type": "kv-v2", "description": "Salaries"}
+        assert (await post(pair, f"/v1/sys/mounts/{mount}", body, "ops")).status == 204
+    assert await read_mounts("nobody") == before
+    for token in ("reader", "manager"):
+        assert str(await read_mounts(token)).count("Salaries") == 3
+    reply = await pair.request(pair.a, "GET", "/v1/sys/mounts/hr/data/x", token="nobody")
+    assert (reply.json["path"], "Salaries" in str(reply.json)) == ("hr/data/x/", False)

@@ -6,14 +6,17 @@ import asyncio
 import hmac
 
 import pytest
+from msgspec.structs import replace
 
 from secure_store.core.idempotency import GROUP_BYTES, ScopeHasher, ScopeHashes
+from secure_store.core.plan import Idempotency
 from secure_store.storage.backlog import MAX_DELAY_S
 from store_support.simulated_pair import SimulatedPair, simulated
 
 pytestmark = pytest.mark.sim
 
 RETRY = {"Idempotency-Key": "0a1b2c3d-one"}
+TO_CHANGE = Idempotency.to_change
 
 
 def test_hashes_are_stable_and_groups_share_a_prefix() -> None:
@@ -52,3 +55,30 @@ async def test_retry_finds_response_under_either_hash(
     await pair.until_ready()
     retry = await pair.set(b, "k", 1, RETRY)
     assert (retry.headers["Idempotent-Replay"], retry.headers["ETag"]) == ("true", '"1"')
+
+
+@pytest.mark.parametrize("delay_s", [0, 2 * MAX_DELAY_S], ids=["in_memory", "in_table"])
+@simulated()
+async def test_key_cannot_be_reused_with_another_method(
+    pair: SimulatedPair, delay_s: float
+) -> None:
+    for path, body, method, other_method in (
+        ("/v1/secret/data/k", {"data": {"a": 1}}, "POST", "PATCH"),
+        ("/policies/app", {"rules": []}, "PUT", "DELETE"),
+        ("/terraform/prod", {"ID": "run-1"}, "LOCK", "UNLOCK"),
+    ):
+        headers = {"Idempotency-Key": path}
+        assert (await pair.request(pair.a, method, path, body, headers)).status == 200
+        await asyncio.sleep(delay_s)
+        assert (await pair.request(pair.a, other_method, path, body, headers)).status == 422
+        assert (await pair.request(pair.a, method, path, body, headers)).status == 200
+
+
+@simulated()
+async def test_response_without_an_action_is_replayed(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:  # Release 0.5.0 stores no action.
+        patch.setattr(Idempotency, "to_change", lambda *args: replace(TO_CHANGE(*args), action=""))
+        assert (await pair.set(pair.a, "k", 1, RETRY)).status == 200
+    assert (await pair.set(pair.a, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"

@@ -139,18 +139,28 @@ async def test_adopted_secret_id_keeps_its_remaining_uses(pair: SimulatedPair) -
 
 
 @simulated()
-async def test_failed_logins_lock_out_only_that_role_id(pair: SimulatedPair) -> None:
+async def test_failed_logins_only_delay_that_role_id(pair: SimulatedPair) -> None:
+    async def time_login(credentials: dict[str, str]) -> tuple[int, int]:
+        before_s = pair.loop.time()
+        return (await log_in(pair, credentials)).status, round(pair.loop.time() - before_s)
+
     guessed = await create_approle(pair)
+    wrong = {**guessed, "secret_id": "wrong"}
     await pair.request(pair.a, "PUT", "/approles/other", {"roles": ["user"]})
     issued = (await pair.request(pair.a, "POST", "/approles/other/secret-ids", {})).json
     other = {name: issued[name] for name in guessed}
     started_s = pair.loop.time()
     for _ in range(MAX_INVALID):
-        assert (await log_in(pair, guessed)).status == 200
-        assert (await log_in(pair, {**guessed, "secret_id": "wrong"})).status == 401
-    assert (await log_in(pair, guessed)).status == 429
-    assert (await log_in(pair, other)).status == 200
-    await asyncio.sleep(started_s + 9.99 - pair.loop.time())
-    assert (await log_in(pair, guessed)).status == 429
-    await asyncio.sleep(0.05)  # The first failure leaves the window of ten seconds.
-    assert (await log_in(pair, guessed)).status == 200
+        assert await time_login(guessed) == (200, 0)
+        assert await time_login(wrong) == (401, 0)
+    assert await time_login(wrong) == (429, 1)
+    assert await time_login(guessed) == (200, 1)
+    assert await time_login(other) == (200, 0)
+    await asyncio.sleep(started_s + 10.04 - pair.loop.time())  # The first failure has expired.
+    assert await time_login(guessed) == (200, 0)
+
+
+@simulated()
+async def test_successful_logins_are_not_limited(pair: SimulatedPair) -> None:
+    credentials = await create_approle(pair)
+    assert {(await log_in(pair, credentials)).status for _ in range(400)} == {200}

@@ -14,6 +14,8 @@ import pytest
 
 from secure_store.api import large_values, operations
 from secure_store.api.watch import Watcher
+from secure_store.core import handshake
+from secure_store.core.messages import Hello
 from secure_store.storage.view import StoreView
 from store_support.simulated_pair import SimulatedPair, simulated
 from store_support.value_comparison import FROM_START, find_markers
@@ -151,3 +153,36 @@ async def test_quarantine_omits_values_that_either_history_has_destroyed(
     await pair.stop(a)
     rows = list(map(json.loads, pair.run_command(a, "quarantine").stdout.splitlines()))
     assert find_markers(rows) == ["marker-3"]
+
+
+@pytest.mark.parametrize("knows_epoch_start", [True, False])
+@simulated()
+async def test_quarantine_separates_lost_writes_from_the_shared_history(
+    pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, knows_epoch_start: bool
+) -> None:
+    a, b = pair.nodes
+    if not knows_epoch_start:  # Release 0.5.0 omits the last field.
+        monkeypatch.setattr(handshake, "Hello", lambda *fields: Hello(*fields[:-1]))
+    async with pair.client() as store:
+        await store.set("db", 1)
+        await store.destroy("db")
+        await store.set("db", 2)
+        await store.put_policy("shared", [])
+        await store.set("leaked", "marker-1")
+        b.kill()
+        await store.set("lost", "marker-2")
+        await store.put_policy("lost", [])
+    a.kill()
+    b.start()
+    await pair.until_listening(b)
+    await pair.promote(b, force=True)
+    await pair.request(b, "POST", "/destroy", {"key": "leaked"})
+    await pair.start()
+    result = pair.run_command(a, "quarantine")
+    *others, lost = map(json.loads, result.stdout.splitlines())
+    assert (lost["key"], lost["value"]) == ("lost", "marker-2")
+    if knows_epoch_start:
+        assert (others, "certain" in lost) == ([], False)
+        assert "1 other changes" in result.stderr
+    else:
+        assert {row["certain"] for row in (*others, lost)} == {False}

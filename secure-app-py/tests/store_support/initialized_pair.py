@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import ssl
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -58,8 +58,13 @@ class InitializedPair:
 
 
 @contextmanager
-def initialized_pair(directory: Path) -> Iterator[InitializedPair]:
-    """Run `init` in a directory, and start the three processes without waiting for them."""
+def initialized_pair(
+    directory: Path, flags: Mapping[str, list[str]] | None = None
+) -> Iterator[InitializedPair]:
+    """Run `init` in a directory, and start the three processes without waiting for them.
+
+    `flags` has additional flags for some of the processes.
+    """
     with ExitStack() as stack:
         addresses = {}
         for name in ("a", "b", "witness", "relay"):
@@ -74,7 +79,7 @@ def initialized_pair(directory: Path) -> Iterator[InitializedPair]:
         commands = [line for line in output.splitlines() if "--addr" in line]
         processes = {}
         for name, command in zip(("witness", "a", "b"), commands, strict=True):
-            argv = [sys.executable, *shlex.split(command)[1:]]
+            argv = [sys.executable, *shlex.split(command)[1:], *(flags or {}).get(name, ())]
             process = NodeProcess(name, argv, log=directory / f"{name}.log", cwd=root / name)
             processes[name] = stack.enter_context(process)
         urls = {name: f"https://{address}" for name, address in addresses.items()}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -41,7 +39,7 @@ class InMemoryStore:
 
     def __init__(self) -> None:
         self.states: dict[str, KeyState | None] = {}
-        self.responses: dict[bytes, SimpleNamespace] = {}
+        self.responses: dict[bytes, CacheResponse] = {}
         self.head_tokens = TokenSet()
 
     def head_state(self, key: str) -> KeyState | None:
@@ -58,12 +56,7 @@ class InMemoryStore:
         planned = plan(Write(ops, lambda v: repr(v).encode(), idempotency), self, now_ms)
         for change in decode_changes(encode_changes(planned.changes)):
             if isinstance(change, CacheResponse):
-                self.responses[change.scope_hash] = SimpleNamespace(
-                    request_hash=change.request_hash,
-                    body=change.body,
-                    version=change.version,
-                    expires_ms=change.expires_ms,
-                )
+                self.responses[change.scope_hash] = change
             elif hasattr(change, "key"):
                 self.states[change.key] = kv.apply(self.states.get(change.key), change)
             else:

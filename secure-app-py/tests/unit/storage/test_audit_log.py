@@ -636,3 +636,27 @@ async def test_stop_on_a_full_disk_does_not_confirm_unwritten_entries(keyring, t
     assert not log._workers[0].thread.is_alive()
     assert log.seq == 1
     assert verify_file(keyring, tmp_path / "audit.log") is VerifyCode.OK
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_log_of_other_keys_is_set_aside_unchanged(
+    keyring: Keyring, tmp_path: Path, count: int
+) -> None:
+    own, second = tmp_path / "own" / "audit.log", tmp_path / "second" / "audit.log"
+
+    async def write_entries(keys: Keyring, *paths: Path) -> bytes:
+        log = open_log(keys, *paths)
+        for _ in range(count):
+            await append_entry(log, "get")
+        await asyncio.to_thread(log.stop)
+        return second.read_bytes()
+
+    first_log = await write_entries(keyring, own, second)
+    # The node starts once without its volume, and crashes in the middle of a line.
+    interim_keys = Keyring.open_or_create(tmp_path / "interim.json", b"m" * 32)
+    interim_log = await write_entries(interim_keys, second) + b'{"torn'
+    second.write_bytes(interim_log)
+    assert await write_entries(keyring, own, second) == own.read_bytes()
+    assert verify(raw_lines(second), keyring.audit_mac_key, (), None).code is VerifyCode.OK
+    moved = sorted(second.parent.glob("*/audit.log"))
+    assert [path.read_bytes() for path in moved] == [first_log, interim_log]
