@@ -4,16 +4,21 @@ Every node computes the same home from the same member list, without communicati
 removing a member moves only that member's keys.
 """
 
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
+from itertools import combinations
+from operator import gt
+from struct import Struct
 
 MAX_CACHED_KEYS = 4096
+MAX_MEMBERS_TO_GROUP = 6  # With more members, few keys of one page have the same ranking.
 _MASK = (1 << 64) - 1
 
 
-def _mix(bits: int) -> int:
+def _mix(bits: int, mask: int = _MASK) -> int:
     # The splitmix64 finalizer. The key is hashed once, and this cheap bijection runs per member.
-    bits = (bits ^ (bits >> 30)) * 0xBF58476D1CE4E5B9 & _MASK
-    bits = (bits ^ (bits >> 27)) * 0x94D049BB133111EB & _MASK
+    bits = ((bits ^ (bits >> 30)) & mask) * 0xBF58476D1CE4E5B9 & mask
+    bits = ((bits ^ (bits >> 27)) & mask) * 0x94D049BB133111EB & mask
     return bits ^ (bits >> 31)
 
 
@@ -46,3 +51,26 @@ class Placement:
         digest = _digest(key)
         scores = sorted([(_mix(seed ^ digest), member) for seed, member in self._seeds])
         return [member for _, member in reversed(scores)]
+
+    def select(self, key_filter: Callable[[str], bool], keys: Sequence[str]) -> list[str]:
+        """Return the keys that pass a filter which depends only on their `ranking`.
+
+        The filter is called once for each ranking, which is several times faster than `filter`.
+        """
+        if not 1 < len(self.members) <= MAX_MEMBERS_TO_GROUP:
+            return list(filter(key_filter, keys))
+        # One wide integer mixes the hashes of all keys at once. Each hash has a lane of 128 bits,
+        # so that a product cannot overflow into the next one.
+        lanes = Struct(">" + "8xQ" * len(keys))
+        hashes = [blake2b(key.encode(), digest_size=8).digest() for key in keys]
+        bits = int.from_bytes(bytes(8).join(hashes))
+        ones = int.from_bytes(lanes.pack(*[1] * len(keys)))
+        scores = [
+            lanes.unpack(_mix(bits ^ seed * ones, _MASK * ones).to_bytes(lanes.size))
+            for seed, _ in self._seeds
+        ]
+        # The comparisons of all pairs of members identify a ranking.
+        orders = list(zip(*(map(gt, a, b) for a, b in combinations(scores, 2)), strict=True))
+        examples = dict(zip(orders, keys, strict=True))
+        accepted = {order for order, key in examples.items() if key_filter(key)}
+        return [key for key, order in zip(keys, orders, strict=True) if order in accepted]

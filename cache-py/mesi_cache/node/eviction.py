@@ -62,7 +62,7 @@ class Evictor:
         placement = self._machine.placement
         while True:
             await self._memory.unsaved.wait_until_over_limit()
-            is_current = not self._failover.has_obsolete_keys
+            is_current = not self._machine.replication.has_obsolete_keys
             has_progress = is_current and await self._remove_expired(usage)
             if not has_progress and self._excess_bytes(usage) > 0:
                 # Under another placement, this node may be the home of keys that it has deferred.
@@ -74,7 +74,7 @@ class Evictor:
 
     def _excess_bytes(self, usage: StoreUsage) -> float:
         """Return how much must be evicted now. The result is not positive if there is space."""
-        if self._failover.has_obsolete_keys:
+        if self._machine.replication.has_obsolete_keys:
             return 0
         since_ms, count = self._failover.degraded_since_ms, len(self._machine.placement.members)
         is_in_grace = since_ms is not None and now_ms() < since_ms + RESTART_GRACE_MS

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
 from mesi_cache.node.driver import Driver
+from mesi_cache.node.exports import Exports
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers
@@ -29,6 +31,8 @@ log = logging.getLogger(__name__)
 HANDOVER_TIMEOUT_S = 2.0  # Part of the five seconds in which a node stops.
 POLL_INTERVAL_S = 0.005
 SAVE_RETRY_S = 0.25
+RESTART_BYTES_PER_S = 8 << 20  # A restart verifies all rows, so its duration grows with the data.
+MAX_RESTART_WAIT_S = 5.0
 
 
 class Failover:
@@ -40,17 +44,10 @@ class Failover:
         self._driver = driver
         self._peers = peers
         self._tasks = BackgroundTasks("replication", driver.halt)
-        self._exports: set[tuple[str, CopyRequest]] = set()  # The requests that are being served.
-        self._pruned_view: View | None = None  # The latest view whose `Step.prune` is complete.
+        self._exports = Exports(peers, self._tasks)
         self._discarded_view: View | None = None  # See `discard_keys_if_replaced`.
         # Since when the other members have been storing the keys of a failed one, or None.
         self.degraded_since_ms: float | None = None
-
-    @property
-    def has_obsolete_keys(self) -> bool:
-        """Whether main memory may contain keys that this member is about to discard."""
-        view = self._machine.replication.view
-        return bool(view.number) and view is not self._pruned_view
 
     def execute(self, step: Step) -> None:
         """Start background tasks for the replication effects of `step`."""
@@ -59,11 +56,8 @@ class Failover:
             self._tasks.spawn(self._save_view(replication, step.save_view))
         if step.prune:
             self._tasks.spawn(self._prune(replication, step.prune))
-        for item in step.copy_out:
-            if item not in self._exports:
-                self._exports.add(item)
-                task = self._tasks.spawn(self._copy_out(replication, *item))
-                task.add_done_callback(lambda _, item=item: self._exports.discard(item))  # type: ignore[misc]  # The default binds the loop variable.
+        for learner, request in step.copy_out:
+            self._exports.start(learner, request, partial(self._copy_out, replication))
         for home, page in step.copy_in:
             self._tasks.spawn(self._copy_in(replication, home, page))
 
@@ -181,12 +175,19 @@ class Failover:
     async def _prune(self, replication: Replication, view_number: int) -> None:
         if not replication.is_current(view_number):
             return
-        me, holders = self._machine.settings.me, replication.placement.holders
-        await self._memory.transfer.keep_only(
-            lambda key: me in holders(key), lambda: replication.is_current(view_number)
-        )
-        if replication.is_current(view_number):
-            self._pruned_view = replication.view
+        me, view, transfer = self._machine.settings.me, replication.view, self._memory.transfer
+        placement = replication.placement
+        if replication.has_obsolete_keys:
+            is_needed = partial(replication.is_current, view_number)
+            if me not in view.homes:
+                await transfer.truncate(is_needed)
+            select = partial(placement.select, lambda key: me in placement.holders(key))
+            await transfer.keep_only(select, is_needed)
+        stopped = {*view.base} - {*view.running}
+        if stopped and stopped <= replication.leaving_members() - {me}:
+            # A member that has stopped on purpose usually returns, and the copy would be undone.
+            restart_s = self._memory.log.used_bytes / RESTART_BYTES_PER_S
+            await asyncio.sleep(min(restart_s, MAX_RESTART_WAIT_S))
         step = self._driver.step()
         replication.pruned(step, view_number)
         self._driver.execute(step)
@@ -194,8 +195,8 @@ class Failover:
     async def _copy_out(self, replication: Replication, learner: str, request: CopyRequest) -> None:
         if not replication.is_current(request.view_number) or request.after is None:
             return
-        is_needed = replication.keys_for(learner)
-        content = await self._memory.transfer.export_page(request.after, is_needed)
+        select = partial(replication.placement.select, replication.keys_for(learner))
+        content = await self._memory.transfer.export_page(request.after, select)
         if replication.is_current(request.view_number):
             step = self._driver.step()
             page = CopyPage(request.members_version, request.view_number, request.after, *content)

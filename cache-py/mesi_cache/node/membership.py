@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Literal
 
 import aiohttp
@@ -41,11 +42,12 @@ from mesi_cache.core.step import Step
 from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
+from mesi_cache.node.exports import Exports
 from mesi_cache.node.queries import PendingReplies
 from mesi_cache.node.row_verification import RowVerification
 from mesi_cache.storage.directory.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
@@ -106,7 +108,7 @@ class MembershipChanges:
 
     def start(self, peers: Peers) -> None:
         """Connect to the stored members, and start joining if `--join` was given."""
-        self._peers = peers
+        self._peers, self._exports = peers, Exports(peers, self._tasks)
         peers.known_peers = {**self._memory.members_file.state.known_peers}
         self._connect_members(self._machine.membership.members)
         if self._config.join and not self._cluster:
@@ -232,7 +234,7 @@ class MembershipChanges:
             self._adopting = step.adopt
             self._adoption = self._tasks.spawn(self._adopt(step.adopt))
         for target, request in step.hand_over:
-            self._tasks.spawn(self._hand_over(target, request))
+            self._exports.start(target, request, self._hand_over)
         for source, page in step.take_over:
             self._tasks.spawn(self._take_over(source, page))
 
@@ -260,7 +262,7 @@ class MembershipChanges:
         if needs_reset:
             should_keep = machine.prepare_adoption(members)
             if self._me in old_members.names or members.is_amendment:
-                await memory.transfer.keep_only(should_keep)
+                await memory.transfer.keep_only(partial(machine.placement.select, should_keep))
         if members.lost:
             await memory.transfer.raise_version_floor()
         cluster = self._cluster or self._joining_cluster
@@ -321,8 +323,11 @@ class MembershipChanges:
         if self._machine.membership.members == members and self._adopting is None:
             self._connect_members(members)
             if not self._machine.replication.view.number:  # A view deletes them by itself.
-                home = self._machine.placement.home
-                await self._memory.transfer.keep_only(lambda key: home(key) == self._me)
+                await self._memory.transfer.keep_only(self._keys_at(self._me))
+
+    def _keys_at(self, home: str) -> KeySelector:
+        placement = self._machine.placement
+        return partial(placement.select, lambda key: placement.home(key) == home)
 
     async def _hand_over(self, target: str, request: RecordRequest | PageRequest) -> None:
         if isinstance(request, RecordRequest):
@@ -331,10 +336,7 @@ class MembershipChanges:
                 return  # The new home will retry.
             self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
-        home = self._machine.placement.home
-        page = await self._memory.transfer.export_page(
-            request.after, lambda key: home(key) == target
-        )
+        page = await self._memory.transfer.export_page(request.after, self._keys_at(target))
         self._require_peers().send(target, PageResponse(request.version, request.after, *page))
 
     async def _take_over(self, source: str, page: PageResponse) -> None:

@@ -30,6 +30,7 @@ from mesi_cache.core.records import Record
 
 T = TypeVar("T")
 LastUses = Mapping[str, int]
+KeySelector = Callable[[Sequence[str]], Iterable[str]]  # Returns some keys of a page.
 
 
 class ValueInfo(NamedTuple):
@@ -44,9 +45,9 @@ SizeChange = tuple[str, ValueInfo | None]  # None if the key has no value.
 
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000
-SWEEP_BATCH_SIZE = 1_000  # Maximum number of rows that one save removes.
+SWEEP_BATCH_SIZE = 1_000  # Maximum number of rows that one transaction removes.
 EXPIRY_GRACE_MS = 60_000  # Values that expired this long ago are removed in the background.
-PAGE_SIZE = 1_000  # Maximum number of keys in a handover page.
+PAGE_SIZE = 4_000  # Maximum number of keys in a handover page.
 PAGE_BYTES = 1 << 20  # A page ends at this size, because oversized peer messages are dropped.
 RESERVED_PREFIX = "\x00"  # Prefix of internal keys. Clients cannot use this character.
 LAST_RESERVED_KEY = RESERVED_PREFIX + "\U0010ffff"  # Sorts between internal keys and client keys.
@@ -222,14 +223,12 @@ class Store(Protocol):
     async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Return some of the origin's keys with `prefix`, and the next cursor (None at the end)."""
 
-    async def export_page(
-        self, after: str, should_include: Callable[[str], bool]
-    ) -> tuple[bytes, str | None]:
+    async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export a page of rows for a handover.
 
         Args:
             after: The cursor returned with the previous page, or "" for the first page.
-            should_include: Selects the keys that belong to the new home.
+            select: Selects the keys that belong to the new home.
 
         Returns:
             The rows, encoded for `import_page` of the same kind of store, and the next cursor. The
@@ -242,10 +241,8 @@ class Store(Protocol):
     async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
         """Store an exported page durably, skipping keys that already have a record."""
 
-    async def keep_only(
-        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = ...
-    ) -> None:
-        """Delete every key for which `should_keep` returns False, with its idempotency keys.
+    async def keep_only(self, select: KeySelector, is_needed: Callable[[], bool] = ...) -> None:
+        """Delete every key that `select` does not return, with its idempotency keys.
 
         The work is done in small parts, and ends early once `is_needed` returns False.
         """
@@ -356,9 +353,7 @@ class MemoryStore:
         """Return no keys, because there is no origin."""
         return [], None
 
-    async def export_page(
-        self, after: str, should_include: Callable[[str], bool]
-    ) -> tuple[bytes, str | None]:
+    async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
         if not after:
             # Keys that are created later reach the receiver as writes, or stay with this node.
@@ -369,7 +364,7 @@ class MemoryStore:
         scanned, is_full = take_page(
             ((key, self._records[key]) for key in keys), lambda row: row[1].value
         )
-        rows = [row for row in scanned if should_include(row[0])]
+        rows = [(key, self._records[key]) for key in select([key for key, _ in scanned])]
         floors = {} if after else self._floors
         content = msgspec.msgpack.encode((self._version_floor, floors, rows))
         if is_full:
@@ -394,15 +389,17 @@ class MemoryStore:
         ]
 
     async def keep_only(
-        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+        self, select: KeySelector, is_needed: Callable[[], bool] = lambda: True
     ) -> None:
-        """Delete every key for which `should_keep` returns False."""
+        """Delete every key that `select` does not return."""
         keys = list(self._records)
         for start in range(0, len(keys), PAGE_SIZE):
             if not is_needed():
                 return
-            for key in keys[start : start + PAGE_SIZE]:
-                if not should_keep(key) and self._records.pop(key, None) is not None:
+            page = keys[start : start + PAGE_SIZE]
+            kept = {*select(page)}
+            for key in page:
+                if key not in kept and self._records.pop(key, None) is not None:
                     self._tombstones.pop(key, None)
                     self._last_uses.pop(key, None)
                     self._size_changes.append((key, None))
@@ -410,7 +407,7 @@ class MemoryStore:
 
     async def set_aside(self, directory: Path) -> None:
         """Delete all keys. There is no file to copy."""
-        await self.keep_only(lambda _: False)
+        await self.keep_only(lambda _: ())
 
     async def set_version_floor(self, version: int) -> None:
         """Set the version floor, so that keys without a record get versions above `version`."""

@@ -240,7 +240,8 @@ class StepExecutor(ABC):
 
     def _prune(self, replication: Replication, view_number: int) -> None:
         if replication.is_current(view_number):
-            self.disk.keep_only(replication.holds)
+            if replication.has_obsolete_keys:
+                self.disk.keep_only(replication.holds)
             self.run(replication.pruned, view_number)
 
     def _copy_out(self, replication: Replication, learner: str, request: CopyRequest) -> None:

@@ -84,6 +84,8 @@ class Replication:
             cluster has a later view. It serves no key meanwhile. It is false in every other view.
         is_damaged: Whether this member has set its files aside, and no view has listed it since as
             a member that holds nothing. It acts neither as a holder nor as a learner meanwhile.
+        has_obsolete_keys: Whether main memory may have keys that this member neither holds nor has
+            copied in the installed view. It is false in view 0, and once `Step.prune` is complete.
         next_tick_ms: When `advance` must run next, or `NEVER` if no timer is needed.
     """
 
@@ -125,6 +127,7 @@ class Replication:
         self.is_running = False
         self.is_retired = False
         self.is_damaged = state.loss is not None and state.loss.kind is LossKind.DAMAGE
+        self.has_obsolete_keys = bool(self.view.number)
         self._is_eligible = len(members.names) >= MIN_MEMBERS and me in members.names
         # A member in view 0 may have lost the disk on which it stored a later view.
         self.may_have_missed_views = (
@@ -485,13 +488,14 @@ class Replication:
     def install(self, step: Step, view: View) -> None:
         """Switch to a view that is stored durably, or to `unsaved_view`."""
         is_new_term = view.term != self.view.term
-        # When other members fail, this one holds the same keys as before.
-        holds_same_keys = (
-            self.view.is_settled
-            and self.is_in_view
-            and view.number == self.view.number + 1
-            and self._me in view.intact
-        )
+        # A settled view takes keys from this member only for a new member of the base. Any other
+        # view leaves an intact member the keys that it held, but not those that it was copying.
+        loses_keys = self.copy.has_requested_keys
+        if view.is_settled:
+            loses_keys = not {*view.base} <= {*self.view.base}
+        is_next_view = self.is_in_view and view.number == self.view.number + 1
+        keeps_all_keys = is_next_view and self._me in view.intact and not loses_keys
+        self.has_obsolete_keys |= not keeps_all_keys
         self.view, self.placement = view, ViewPlacement(self._members, view)
         self.may_have_missed_views = False
         if view.successor is not None:
@@ -510,7 +514,7 @@ class Replication:
         state = self.agreement.state
         if state.is_blank or state.loss is not None:
             self.agreement.update(step, replace(state, is_blank=False, loss=None))
-        if not holds_same_keys:  # Hashing the key of every outcome would delay the failover.
+        if not keeps_all_keys:  # Hashing the key of every outcome would delay the failover.
             self._directory.outcomes.retain(self.holds)
         # While a home is down, a failed member's old records may be the last ones of their keys.
         if view.can_copy or self._me in view.intact:
@@ -532,8 +536,10 @@ class Replication:
 
     def pruned(self, step: Step, view_number: int) -> None:
         """Start to copy keys, now that the request in `Step.prune` is complete."""
-        if self.is_current(view_number) and self.view.can_copy:
-            self.copy.begin(step)
+        if self.is_current(view_number):
+            self.has_obsolete_keys = False
+            if self.view.can_copy:
+                self.copy.begin(step)
 
     def page_stored(self, step: Step, source: str, page: CopyPage) -> None:
         """Continue to copy keys, now that a page from `Step.copy_in` is stored."""

@@ -31,6 +31,7 @@ class KeyCopy:
         self._cursors: dict[str, str | None] = {}
         self._resend_at_ms: dict[str, float] = {}  # By home. Absent while a page is being stored.
         self._completed: dict[str, int] = {}  # Learner -> the last batch that it must confirm.
+        self.has_requested_keys = False  # Whether keys or outcomes may have arrived in this view.
         self.pages_stored = 0  # In this view, from all homes. Only `/readyz` uses it.
         self.outcomes = OutcomeTransfers()
 
@@ -38,8 +39,11 @@ class KeyCopy:
 
     def begin(self, step: Step) -> None:
         """Start to copy from every other home. Outdated keys must have been deleted."""
-        self._cursors = {home: None for home in self._view.homes if home != self._me}
-        for home in self._cursors:
+        homes = [home for home in self._view.homes if home != self._me]
+        # A home reads all of its rows for each learner, even if that learner needs none of them.
+        self.has_requested_keys = self._view.may_learn(self._me)
+        self._cursors = dict.fromkeys(homes if self.has_requested_keys else ())
+        for home in homes:
             self.request_next(step, home)
 
     def request_next(self, step: Step, home: str) -> None:

@@ -82,6 +82,11 @@ class View(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Whether some keys get another home when this view settles."""
         return {*self.running} != {*self.intact}
 
+    def may_learn(self, name: str) -> bool:
+        """Return False if the running member `name` is certain to be a learner of no key."""
+        # Members that join the base can only displace an intact member from a key's first places.
+        return not (self.has_backups and name in self.intact and {*self.base} <= {*self.running})
+
 
 def first_view(members: Members) -> View:
     """Return view 0 of a member list, in which each key is stored only by its home."""

@@ -26,6 +26,12 @@ T = TypeVar("T")
 TOTAL_NAME = "checksum_total"  # The row of the table `about` that holds the sum.
 # A running node answers no request from the other tables.
 _TABLES = ("main_memory", "floors", "known", "owed")
+_RECORD_TABLES = ("main_memory", "main_memory_checksums", "last_uses")
+# SQLite stores the definition of a temporary trigger without the word TEMP.
+_LIST_TRIGGERS = (
+    "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' UNION ALL "
+    "SELECT name, 'CREATE TEMP' || substr(sql, 7) FROM sqlite_temp_master WHERE type = 'trigger'"
+)
 _OUTDATED = "a row of table {} is outdated or lost"
 
 
@@ -65,13 +71,11 @@ class CurrentRows:
     def _track_change(self, name: str, raw_key: bytes, old: int | None, new: int | None) -> bool:
         """Record a change. Return False if it builds on a row that is not current."""
         fingerprints, key = self._tables[name], raw_key.decode()
-        if fingerprints.get(key) != old:
-            return False
         if new is None:
-            fingerprints.remove(key)
-        else:
-            fingerprints.update([(key, new)])
-        return True
+            return fingerprints.remove(key) == old
+        previous = fingerprints.get(key)
+        fingerprints.update([(key, new)])
+        return previous == old
 
     @property
     def count(self) -> int:
@@ -92,9 +96,11 @@ class CurrentRows:
     def transaction(self) -> Iterator[None]:
         """Enclose a transaction. The fingerprints are restored if the block raises."""
         with self._transaction_lock:
+            tables = self._tables
             try:
                 yield
             except BaseException:
+                self._tables = tables  # This undoes `truncate_records`.
                 for fingerprints in self._tables.values():
                     fingerprints.roll_back()
                 raise
@@ -112,6 +118,20 @@ class CurrentRows:
     def write_records(self, rows: Sequence[RecordRow]) -> None:
         """Insert or replace rows of `main_memory`."""
         self._tables["main_memory"].update(row_checksums.write_records(self._writer, rows))
+
+    def truncate_records(self) -> None:
+        """Delete all rows of `main_memory`, inside a transaction.
+
+        SQLite frees whole pages instead of visiting each row, but only for tables without triggers.
+        """
+        triggers = self._writer.execute(_LIST_TRIGGERS).fetchall()
+        for statement in (
+            *(f"DROP TRIGGER {name}" for name, _ in triggers),
+            *(f"DELETE FROM {table}" for table in _RECORD_TABLES),  # noqa: S608 - constants
+            *(definition for _, definition in triggers),
+        ):
+            self._writer.execute(statement)
+        self._tables = {**self._tables, "main_memory": Fingerprints()}
 
     def read_rows(
         self, connection: sqlite3.Connection, name: str, keys: Sequence[object]
@@ -132,13 +152,26 @@ class CurrentRows:
         A row that is lost together with its checksum is detected only by `verify_total`.
         """
         rows, has_more = row_checksums.read_page(connection, name, after, limit)
-        if name in self._tables:
-            self._verify(name, ((row[0], row[-1]) for row in rows))
-        return [row[:-1] for row in rows], has_more
+        return self.verified(name, rows), has_more
 
-    def verify_absent(self, name: str, keys: Iterable[str]) -> None:
-        """Raise `DamageError` if one of `keys`, which the file lacks, should have a row."""
-        self._verify(name, ((key, None) for key in keys))
+    def verified(self, name: str, rows: Sequence[Row]) -> list[Row]:
+        """Return rows without the checksum in their last column, or raise `DamageError`."""
+        if name in self._tables:
+            self._verify(name, [(row[0], row[-1]) for row in rows])
+        return [row[:-1] for row in rows]
+
+    def find_existing(self, keys: Sequence[str]) -> set[str]:
+        """Return those `keys` that have a record or a version at the origin.
+
+        Raises:
+            DamageError: The file has lost such a row.
+        """
+        existing: set[str] = set()
+        for name in ("main_memory", "known"):
+            if (fingerprints := self._tables[name]).count:
+                matches = [key for key in keys if fingerprints.get(key) is not None]
+                existing.update(row[0] for row in self.read_rows(self._writer, name, matches))
+        return existing
 
     def _verify(self, name: str, checksums: Iterable[tuple[object, int | None]]) -> None:
         matches = self._tables[name].matches

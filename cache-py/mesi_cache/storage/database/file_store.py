@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from mesi_cache.core.directory.outcomes import outcome_filter
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage
 from mesi_cache.storage.database.free_space import DiskSpace
@@ -20,6 +19,7 @@ from mesi_cache.storage.database.sqlite_store import SqliteFile, raise_if_busy
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.integrity.damage import describe_damage
 from mesi_cache.storage.store import (
+    KeySelector,
     LastUses,
     LoadResult,
     RestoredState,
@@ -143,11 +143,9 @@ class FileStore:
         """Return no keys. A store with an origin overrides this."""
         return [], None
 
-    async def export_page(
-        self, after: str, should_include: Callable[[str], bool]
-    ) -> tuple[bytes, str | None]:
+    async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
-        return await self._read(self._file.export_page, after, should_include)
+        return await self._read(self._file.export_page, after, select)
 
     async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the last use of each key for which one is stored."""
@@ -158,16 +156,21 @@ class FileStore:
         await self._write(self._file.import_page, rows, last_uses)
 
     async def keep_only(
-        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+        self, select: KeySelector, is_needed: Callable[[], bool] = lambda: True
     ) -> None:
-        """Delete every key for which `should_keep` returns False, with its idempotency keys."""
+        """Delete every key that `select` does not return, with its idempotency keys."""
         for table in sql.TABLES:
             after: str | None = ""
             while after is not None:
                 if not is_needed():
                     return
-                after = await self._write(self._file.prune_page, table, after, should_keep)
-        await self._write(self._file.prune_idempotency_rows, outcome_filter(should_keep))
+                after = await self._write(self._file.prune_page, table, after, select)
+        # An outcome without a key is valid on any member (see `core/directory/outcomes.py`).
+        await self._write(self._file.prune_idempotency_rows, lambda keys: ["", *select(keys)])
+
+    async def truncate(self) -> None:
+        """Call `SqliteFile.truncate`."""
+        await self._write(self._file.truncate)
 
     async def set_aside(self, directory: Path) -> None:
         """Copy the database into `directory` if possible, and then delete all keys."""
@@ -175,8 +178,8 @@ class FileStore:
             await self._write(self._file.copy_to, directory / "memory.db")
         except (sqlite3.Error, StoreUnavailableError) as e:
             log.warning("cannot keep a copy of the outdated values in %s: %s", directory, e)
-        await self.keep_only(lambda _: False)
-        await self._write(self._file.prune_idempotency_rows, lambda _: False)
+        await self.keep_only(lambda _: ())
+        await self._write(self._file.prune_idempotency_rows, lambda _: ())
 
     async def set_version_floor(self, version: int) -> None:
         """Raise the version floor, so that keys without a record get versions above `version`."""

@@ -80,17 +80,18 @@ class Fingerprints:
                 growth += checksum - previous
         self.total += growth
 
-    def remove(self, key: str) -> None:
-        """Record that a row has been deleted."""
-        if (previous := self.get(key)) is None:
-            return
-        self._committed.setdefault(key, previous)
+    def remove(self, key: str) -> int | None:
+        """Record that a row has been deleted, and return the checksum that it had."""
         key_hash = _hash(key)
         bucket = self._buckets[key_hash & _BUCKET_MASK]
-        start = bucket.find(_HASH.pack(key_hash))
+        if (start := bucket.find(_HASH.pack(key_hash))) < 0:
+            return None
+        previous: int = _ENTRY.unpack_from(bucket, start)[1]
+        self._committed.setdefault(key, previous)
         del bucket[start : start + _ENTRY.size]
         self.count -= 1
         self.total -= previous
+        return previous
 
     def commit(self) -> None:
         """Keep the changes since the previous call of `commit` or `roll_back`."""

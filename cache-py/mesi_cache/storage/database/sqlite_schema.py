@@ -45,12 +45,10 @@ CREATE INDEX IF NOT EXISTS owed_again ON owed (again_ms);
 CREATE INDEX IF NOT EXISTS owed_untaken ON owed (key) WHERE taken = 0;
 """
 TABLES = ("main_memory", "known", "owed")  # The tables that are indexed by cache key.
-KEY_EXISTS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
-# For each table, a query that returns a result if the import of a key must be skipped. An `owed`
-# row is imported only if its value has already arrived in `main_memory`.
+# For each table of an origin, a query that returns a result if the import of a key must be skipped.
+# An `owed` row is imported only if its value has already arrived in `main_memory`.
 SKIP_IMPORT = {
-    "main_memory": KEY_EXISTS,
-    "known": KEY_EXISTS,
+    "known": "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1",
     "owed": "SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM main_memory WHERE key = ?1) "
     "OR EXISTS (SELECT 1 FROM owed WHERE key = ?1)",
 }

@@ -42,9 +42,9 @@ from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
     LAST_RESERVED_KEY,
     MAX_TOMBSTONES,
-    PAGE_SIZE,
     RESERVED_PREFIX,
     SWEEP_BATCH_SIZE,
+    KeySelector,
     LastUses,
     LogStart,
     RestoredState,
@@ -495,9 +495,7 @@ class SqliteFile:
         with row_checksums.snapshot(self._reader):
             return bool(self.read_records([key]) or self.origin_versions([key]))
 
-    def export_page(
-        self, after: str, should_include: Callable[[str], bool]
-    ) -> tuple[bytes, str | None]:
+    def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export a page of rows. The floors come first, followed by each table in `sql.TABLES`.
 
         The cursor `after` is "" for the first page, and "table:last key" for later ones.
@@ -508,8 +506,10 @@ class SqliteFile:
             self.verify_complete()
             floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
             return msgspec.msgpack.encode(("floors", floors)), f"{sql.TABLES[0]}:"
-        scanned, has_more = self.rows.read_page(self._reader, table, last_key)
-        rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
+        scanned, has_more = row_checksums.read_page(self._reader, table, last_key)
+        selected = {*select([row[0] for row in scanned])}
+        included = self.rows.verified(table, [row for row in scanned if row[0] in selected])
+        rows = msgspec.msgpack.encode((table, included))
         if has_more:
             return rows, f"{table}:{scanned[-1][0]}"
         remaining_tables = sql.TABLES[sql.TABLES.index(table) + 1 :]
@@ -527,24 +527,26 @@ class SqliteFile:
                 return
             if table not in sql.TABLES:
                 raise ValueError(f"cannot import a page of unknown table {table!r}")
-            skip_query = sql.SKIP_IMPORT[table]
-            rows = [row for row in rows if not self._writer.execute(skip_query, row[:1]).fetchone()]
             if table == "main_memory":
-                self.rows.verify_absent(table, (row[0] for row in rows))
                 self._import_records(rows, last_uses)
                 return
+            skip_query = sql.SKIP_IMPORT[table]
+            rows = [row for row in rows if not self._writer.execute(skip_query, row[:1]).fetchone()]
             statement = f"REPLACE INTO {table} VALUES {{}}"  # noqa: S608 - checked
             row_checksums.execute_for_rows(self._writer, statement, rows)
         self._recount()
 
     def _import_records(self, rows: Sequence[row_checksums.RecordRow], last_uses: LastUses) -> None:
+        existing = self.rows.find_existing([row[0] for row in rows])
+        rows = [row for row in rows if row[0] not in existing]
         self.rows.write_records(rows)
-        for key, value, version, expires_ms in rows:
-            self._tombstone_count += value is None
-            record = Record(value, version, expires_ms)
-            self._changed_sizes.append((key, value_info(record, last_uses.get(key))))
+        self._tombstone_count += [row[1] for row in rows].count(None)
+        if self.size_changes.maxlen is None:  # `track_sizes` has been called.
+            self._changed_sizes += [
+                (row[0], value_info(Record(*row[1:]), last_uses.get(row[0]))) for row in rows
+            ]
         uses = [(row[0], last_uses[row[0]]) for row in rows if row[0] in last_uses]
-        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, uses)
+        row_checksums.execute_for_rows(self._writer, "REPLACE INTO last_uses VALUES {}", uses)
 
     def _import_floors(self, rows: Sequence[tuple[int, int]]) -> None:
         for bucket_number, version in rows:
@@ -553,25 +555,34 @@ class SqliteFile:
                 continue
             self._writer.execute(sql.RAISE_FLOOR, (bucket_number, version))
 
-    def prune_page(self, table: str, after: str, should_keep: Callable[[str], bool]) -> str | None:
+    def prune_page(self, table: str, after: str, select: KeySelector) -> str | None:
         """Delete unwanted keys from one page of `table`. Return the next cursor, if any."""
         query = f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?"  # noqa: S608 - constants
-        rows = self._writer.execute(query, (after, PAGE_SIZE)).fetchall()
-        unwanted = [row for row in rows if not should_keep(row[0])]
+        rows = self._writer.execute(query, (after, SWEEP_BATCH_SIZE)).fetchall()
+        kept = {*select([key for (key,) in rows])}
+        unwanted = [row for row in rows if row[0] not in kept]
         if unwanted:
             with self._transaction():
-                self._writer.executemany(f"DELETE FROM {table} WHERE key = ?", unwanted)  # noqa: S608 - constants
+                statement = f"DELETE FROM {table} WHERE key IN (VALUES {{}})"  # noqa: S608 - constants
+                row_checksums.execute_for_rows(self._writer, statement, unwanted)
                 self._changed_sizes += [(key, None) for (key,) in unwanted]
-        if len(rows) == PAGE_SIZE:
+        if len(rows) == SWEEP_BATCH_SIZE:
             return str(rows[-1][0])
         self._recount()
         return None
 
-    def prune_idempotency_rows(self, should_keep: Callable[[Outcome], bool]) -> None:
-        """Delete the idempotency keys for whose outcome `should_keep` returns False."""
+    def truncate(self) -> None:
+        """Delete all rows of `main_memory`, without reporting them in `size_changes`."""
+        with self._transaction():
+            self.rows.truncate_records()
+
+    def prune_idempotency_rows(self, select: KeySelector) -> None:
+        """Delete the idempotency keys of the writes to keys that `select` does not return."""
         decode = msgspec.msgpack.Decoder(Outcome).decode
         rows = row_checksums.read_table(self._writer, "retries")
-        unwanted = [(name,) for name, _, _, outcome in rows if not should_keep(decode(outcome))]
+        keys = {name: decode(outcome).key for name, _, _, outcome in rows}
+        kept = {*select([*keys.values()])}
+        unwanted = [(name,) for name, key in keys.items() if key not in kept]
         if unwanted:
             with self._transaction():
                 self._writer.executemany("DELETE FROM retries WHERE name = ?", unwanted)

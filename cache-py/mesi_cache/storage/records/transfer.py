@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import TypeVar
@@ -13,6 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from mesi_cache.config import ConfigError
+from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.storage.integrity.damage import set_aside
@@ -20,7 +21,7 @@ from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.records.checkpoints import STORE_RETRY_S, Checkpointer
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import LastUses, Store, StoreUnavailableError
+from mesi_cache.storage.store import KeySelector, LastUses, Store, StoreUnavailableError
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
@@ -55,17 +56,16 @@ class KeyTransfer:
         return key in self._unsaved.records or await self._retry(lambda: self._store.has(key))
 
     async def export_page(
-        self, after: str, should_include: Callable[[str], bool]
+        self, after: str, select: KeySelector
     ) -> tuple[bytes, str | None, dict[str, int]]:
         """Return the result of `Store.export_page`, and the last uses of the page's keys."""
         if not after:  # Later writes either do not concern the receiver, or are sent to it.
             await self._checkpoints.save_all()
         keys: list[str] = []
 
-        def include(key: str) -> bool:
-            if is_included := should_include(key):
-                keys.append(key)
-            return is_included
+        def include(page: Sequence[str]) -> list[str]:
+            keys[:] = select(page)
+            return keys
 
         rows, next_cursor = await self._retry(lambda: self._store.export_page(after, include))
         last_uses = await self._retry(lambda: self._store.read_last_uses(keys))
@@ -99,7 +99,7 @@ class KeyTransfer:
             await self._retry(import_if_needed)
 
     async def keep_only(
-        self, should_keep: Callable[[str], bool], is_needed: Callable[[], bool] = lambda: True
+        self, select: KeySelector, is_needed: Callable[[], bool] = lambda: True
     ) -> None:
         """Delete keys that this node no longer stores, which would be stale if they returned.
 
@@ -108,8 +108,16 @@ class KeyTransfer:
         async with self._lock:
             if is_needed():
                 await self._checkpoints.empty_log()  # Recovery would restore the deleted keys.
-                await self._retry(lambda: self._store.keep_only(should_keep, is_needed))
+                await self._retry(lambda: self._store.keep_only(select, is_needed))
                 self._read_cache.clear()
+
+    async def truncate(self, is_needed: Callable[[], bool]) -> None:
+        """Delete all records in SQLite at once, ahead of a `keep_only` that keeps no key."""
+        async with self._lock:
+            if is_needed() and isinstance(self._store, FileStore):
+                await self._retry(self._store.truncate)
+                if self._unsaved.usage is not None:
+                    self._unsaved.usage.clear()
 
     async def set_aside(self, directory: Path) -> None:
         """Move all data to a subdirectory of the data directory, and start empty."""

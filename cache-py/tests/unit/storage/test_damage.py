@@ -93,7 +93,7 @@ def test_damaged_row_is_neither_read_nor_exported(database: Path, statement: str
         with pytest.raises(DamageError):  # A rescue has no fingerprints to rely on.
             row_checksums.read_rows(file._reader, "main_memory", ["key7"])
         with pytest.raises(DamageError):
-            file.export_page("main_memory:", lambda _: True)
+            file.export_page("main_memory:", list)
 
 
 def test_rescue_keeps_the_rows_outside_a_zeroed_page(database: Path) -> None:

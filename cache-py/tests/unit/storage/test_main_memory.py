@@ -464,7 +464,9 @@ async def test_busy_sqlite_file_is_retried(
         position = memory.append([_entry(2)])
         if memory.log.committed < position:  # Writes are still acknowledged, from the log.
             await running.committed.wait()
-        deletion = asyncio.ensure_future(memory.transfer.keep_only(lambda key: key != "moved"))
+        deletion = asyncio.ensure_future(
+            memory.transfer.keep_only(lambda keys: {*keys} - {"moved"})
+        )
         other.execute("ROLLBACK")
         await deletion
         assert other.execute("SELECT key, version FROM main_memory").fetchall() == [("k", 2)]
@@ -497,7 +499,7 @@ async def test_deleted_keys_and_their_idempotency_keys_stay_deleted_after_a_cras
         outcome, idempotency_key = Outcome("done", 1, None, key), IdempotencyKey(key, "print")
         entry = LogEntry(key, Record(b"1", 1), "a", 1, 0, outcome, idempotency_key, 1 << 60)
         running.memory.append([entry])
-    await running.memory.transfer.keep_only(lambda key: key == "kept")
+    await running.memory.transfer.keep_only(lambda _: ["kept"])
     await running.crash()
     running = RunningMemory(_config(tmp_path))
     assert [await running.load(key) for key in ("kept", "moved")] == [Record(b"1", 1), None]
@@ -527,7 +529,7 @@ async def test_import_rejects_invalid_pages_and_waits_for_space(tmp_path, monkey
         cursor, last_uses = "", {}
         while "k" not in last_uses:
             assert cursor is not None
-            rows, cursor, last_uses = await source.transfer.export_page(cursor, lambda _: True)
+            rows, cursor, last_uses = await source.transfer.export_page(cursor, list)
     with closing(MainMemory.open(_config(tmp_path / "target"))) as target:
         with pytest.raises(ConfigError):
             await target.transfer.import_page(b"invalid", {})

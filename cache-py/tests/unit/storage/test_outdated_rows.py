@@ -28,7 +28,7 @@ def export(file: SqliteFile) -> list[bytes]:
     pages: list[bytes] = []
     after: str | None = "main_memory:"
     while after is not None:
-        page, after = file.export_page(after, lambda _: True)
+        page, after = file.export_page(after, list)
         pages.append(page)
     return pages
 
@@ -39,7 +39,7 @@ def file(tmp_path: Path) -> Iterator[SqliteFile]:
         save(file, OLD)
         file.copy_to(tmp_path / "older.db")
         save(file, NEW)
-        file.prune_page("main_memory", "", lambda key: key != "pruned")
+        file.prune_page("main_memory", "", lambda keys: {*keys} - {"pruned"})
         yield file
 
 
@@ -109,3 +109,18 @@ def test_commit_during_a_read_is_not_taken_for_damage(file: SqliteFile) -> None:
             return file.load(["same"])
 
     assert file.rows.run_read(read) == [Record(b"2", 2)]
+
+
+def test_truncation_keeps_the_schema_and_the_checksums_in_step(file: SqliteFile) -> None:
+    with suppress(RuntimeError), file._transaction():
+        file.rows.truncate_records()
+        raise RuntimeError
+    assert file.load(["same"]) == [OLD["same"]]
+    file.truncate()
+    assert file.load(["same"]) == [None]
+    save(file, NEW)
+    file.prune_page("main_memory", "", lambda _: ["created"])  # This needs the triggers.
+    assert file.load(list(NEW)) == [None, NEW["created"]]
+    file.verify_complete()
+    database_check.read_metadata(file.path)
+    database_check.verify_contents(file.path)

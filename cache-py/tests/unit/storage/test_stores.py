@@ -148,7 +148,7 @@ async def _hand_over(source: Store, target: Store, *keys: str) -> int:
     cursor: str | None = ""
     pages = 0
     while cursor is not None:
-        rows, cursor = await source.export_page(cursor, lambda key: key in keys)
+        rows, cursor = await source.export_page(cursor, set(keys).intersection)
         await target.import_page(rows, {})
         pages += 1
     return pages
@@ -164,7 +164,7 @@ async def test_handover_is_complete_and_keeps_newer_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store, limit, 3)
-    monkeypatch.setattr(sqlite_store, "PAGE_SIZE", 3)
+    monkeypatch.setattr(sqlite_store, "SWEEP_BATCH_SIZE", 3)
     origin = FakeOrigin()
 
     def open_store(name: str) -> Store:
@@ -190,7 +190,7 @@ async def test_handover_is_complete_and_keeps_newer_records(
     assert {key: await load_one(new, key) for key in expected} == expected
     assert not await new.has("others") or kind == "fake"
     assert await load_one(new, "never") == Record(None, 50)
-    await new.keep_only(lambda key: key != "k1")
+    await new.keep_only(lambda keys: {*keys} - {"k1"})
     assert await new.has("k2")
     assert not await new.has("k1")
     for backend in (old, new):
