@@ -152,6 +152,19 @@ def test_private_file_is_owner_only_and_never_overwritten(tmp_path: Path) -> Non
         assert key.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no file modes")
+@pytest.mark.parametrize("ignores_modes", [False, True])
+def test_remedy_names_a_file_system_that_ignores_modes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ignores_modes: bool
+) -> None:
+    if ignores_modes:
+        monkeypatch.setattr(files, "is_private", lambda _: False)
+    assert files.ignores_modes(tmp_path) == ignores_modes
+    assert ("chmod 600" in files.suggest_chmod(tmp_path / "key")) != ignores_modes
+    assert not list(tmp_path.iterdir())
+    assert not files.ignores_modes(tmp_path / "missing")
+
+
 def test_file_lock_is_exclusive(tmp_path: Path) -> None:
     path = tmp_path / "lock"
     with files.FileLock(path), path.open("ab") as second_handle:

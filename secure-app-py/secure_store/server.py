@@ -75,6 +75,7 @@ from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +159,10 @@ def load_keyring(config: Config) -> Keyring:
             "without it",
             path,
         )
-    return open_keyring(keyring_path, path, finish=True)
+    keyring = open_keyring(keyring_path, path, finish=True)
+    if not is_private(path):
+        log.warning("the master key %s is readable by others: %s", path, suggest_chmod(path))
+    return keyring
 
 
 def load_state(

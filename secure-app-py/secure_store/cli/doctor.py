@@ -56,6 +56,7 @@ from secure_store.vendor.nodekit.lifecycle.doctor import doctor_options
 from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 from secure_store.vendor.nodekit.peers.access_comparison import describe_difference
 from secure_store.vendor.nodekit.system.data_dir import is_in_use
+from secure_store.vendor.nodekit.system.files import suggest_chmod
 from secure_store.witness.record_file import has_record
 
 MAX_BACKUP_AGE_DAYS = 8
@@ -342,7 +343,9 @@ def _check_disk(context: DoctorContext) -> list[str]:
         # The data directory's own mode already protects its subdirectories.
         is_protected = context.data_dir in directory.parents
         if sys.platform != "win32" and not is_protected and directory.stat().st_mode & 0o007:
-            problems.append(f"{directory} is accessible to all users: run chmod o= on it")
+            problems.append(
+                f"{directory} is accessible to all users: {suggest_chmod(directory, 'o=')}"
+            )
     return problems
 
 

@@ -186,6 +186,7 @@ class Engine:
         self._head_seq = 0  # The last record in the head view.
         self._decided = self._reader.applied()  # The last record that reads have seen.
         self._tasks: set[asyncio.Task[None]] = set()
+        self._snapshot_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._batching = BatchScheduler(
             self._loop, lambda: len(self._new_requests), self._submit_arrivals
@@ -564,7 +565,11 @@ class Engine:
     async def _send_snapshot(self, request: SendSnapshot) -> None:
         """Send a snapshot, or close the link if the data is damaged. The peer keeps its own."""
         try:
-            await self._stream_snapshot(request)
+            # The scan for a closed link keeps running in its thread, while the primary reconnects
+            # five times per second. A request waits for that scan, and is dropped if outdated.
+            async with self._snapshot_lock:
+                if await self.links.drained(request.link):
+                    await self._stream_snapshot(request)
         except DATABASE_ERRORS as e:
             if not self._node.report_read_error(e):
                 raise

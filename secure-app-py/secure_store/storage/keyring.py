@@ -45,8 +45,10 @@ from secure_store.vendor.nodekit.formats.encoding import read_stripped
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import (
+    ignores_modes,
     is_private,
     replace,
+    suggest_chmod,
     sync_directory,
     unlink,
     write_durably,
@@ -280,10 +282,16 @@ def _wrap(cipher: AESGCM, name: str, raw: bytes) -> bytes:
 
 
 def read_master_key(path: Path) -> bytes:
-    """Read a master key file. Raise `ConfigError` if it is missing, invalid or not private."""
+    """Read a master key file. Raise `ConfigError` if it is missing, invalid or not private.
+
+    A node generates a development key in its data directory, which has `identity.json`. That key is
+    accepted on a file system that ignores modes, where the node cannot make it private.
+    """
     try:
         text = read_stripped(path)
-        private = is_private(path)
+        private = is_private(path) or (
+            path.with_name("identity.json").exists() and ignores_modes(path.resolve().parent)
+        )
     except FileNotFoundError:
         raise ConfigError(f"master key missing: {path} does not exist") from None
     except OSError as e:
@@ -292,8 +300,8 @@ def read_master_key(path: Path) -> bytes:
         text, private = "", True
     if not private:
         raise ConfigError(
-            f"master key {path} is readable by others: run chmod 600 on it (640 is allowed if "
-            "root owns it)"
+            f"master key {path} is readable by others: {suggest_chmod(path)} (mode 640 is allowed "
+            "if root owns it)"
         )
     try:
         key = base64.b64decode(text, validate=True)

@@ -13,7 +13,7 @@ from secure_store.core.policy import PolicyError, Rule, check_role_name, check_r
 from secure_store.core.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
-from secure_store.vendor.nodekit.system.files import is_private
+from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod
 
 log = logging.getLogger(__name__)
 
@@ -167,4 +167,7 @@ def _check_private(path: Path) -> None:
             return
     except OSError as e:  # The file was removed after it had been read.
         raise ConfigError(f"--tokens_file: cannot read {path}: {e.strerror}") from None
-    raise ConfigError(f"--tokens_file: {path} contains tokens and is readable by others")
+    raise ConfigError(
+        f"--tokens_file: {path} contains tokens and is readable by others: {suggest_chmod(path)}, "
+        'or replace each "token" with its "sha256"'
+    )

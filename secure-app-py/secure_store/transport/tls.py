@@ -40,7 +40,7 @@ from secure_store.vendor.nodekit.config.tls import (
 )
 from secure_store.vendor.nodekit.deployment.certificates import VALID_DAYS as VALID_DAYS
 from secure_store.vendor.nodekit.deployment.certificates import create_self_signed
-from secure_store.vendor.nodekit.system.files import FileLock, is_private
+from secure_store.vendor.nodekit.system.files import FileLock, is_private, suggest_chmod
 
 log = logging.getLogger(__name__)
 
@@ -426,7 +426,7 @@ def key_problems(cert: Path, key: Path) -> list[str]:
     """Return warnings about a private key file."""
     if problem := _load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cert, key):
         return [f"{cert} and {key}: {problem}"]
-    return [] if is_private(key) else [f"{key} is readable by others: run chmod 600 on it"]
+    return [] if is_private(key) else [f"{key} is readable by others: {suggest_chmod(key)}"]
 
 
 def _now() -> datetime.datetime:

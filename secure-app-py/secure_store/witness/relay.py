@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from secure_store.config import Address
+from secure_store.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,7 @@ class Relay:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._tasks) >= self._max_connections:
+            log_limit("rejected a connection: the relay's connection limit is reached")
             writer.transport.abort()
             return
         task = asyncio.create_task(self._serve(reader, writer), name="relay")

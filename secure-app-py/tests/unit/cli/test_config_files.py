@@ -17,6 +17,8 @@ from secure_store.cli import script
 from secure_store.cli.remote import read_token
 from secure_store.config import Config, ConfigError
 from secure_store.core.policy import Effect
+from secure_store.server import load_keyring
+from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.keyring import make_master_key, read_master_key
 from secure_store.storage.static_access import load_policies, load_tokens
 from store_support.cluster import run_command
@@ -140,6 +142,28 @@ def test_group_readable_secret_is_allowed_if_root_owns_it(tmp_path: Path) -> Non
             read_master_key(master_key_path)
         with pytest.raises(ConfigError, match="readable by others"):
             load_tokens(node_config)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no file modes")
+def test_only_a_generated_key_is_accepted_where_modes_are_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def stat_with_all_permissions(path: Path, **options: bool) -> os.stat_result:
+        mode, *fields = os.stat(path, **options)
+        return os.stat_result((mode | 0o777, *fields))
+
+    (tmp_path / "t").write_text(f'[{{"name": "ops", "roles": ["admin"], "token": "{SECRET}"}}]')
+    node_config = make_config(tmp_path, tokens_file=tmp_path / "t")
+    open_data_dir(node_config.data_dir, Identity("secure_store", node_config.node_id)).close()
+    (tmp_path / "keys").mkdir()
+    make_master_key(tmp_path / "keys" / "m")
+    monkeypatch.setattr(Path, "stat", stat_with_all_permissions)
+    assert load_keyring(node_config).audit_mac_key == load_keyring(node_config).audit_mac_key
+    assert caplog.text.count("ignores file modes") == 2
+    with pytest.raises(ConfigError, match="ignores file modes"):
+        read_master_key(tmp_path / "keys" / "m")
+    with pytest.raises(ConfigError, match="ignores file modes"):
+        load_tokens(node_config)
 
 
 def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, capsys) -> None:

@@ -25,6 +25,7 @@ from secure_store.storage.keyring import (
     read_master_key,
     replace_master,
 )
+from secure_store.vendor.nodekit.system import files
 from store_support.database import MASTER, make_database
 
 
@@ -54,10 +55,16 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
 
         return wrapper
 
-    sync = "fsync" if sys.platform == "win32" else "fdatasync"
+    failing_sync = inject_failure(files.sync, needs_space=True)
+    modules_with_sync = [
+        module
+        for name, module in sys.modules.items()
+        if name.startswith("secure_store.") and vars(module).get("sync") is files.sync
+    ]
     with monkeypatch.context() as patch:
         patch.setattr(Path, "replace", inject_failure(Path.replace, needs_space=False))
-        patch.setattr(os, sync, inject_failure(getattr(os, sync), needs_space=True))
+        for module in modules_with_sync:
+            patch.setattr(module, "sync", failing_sync)
         yield operation_count
 
 

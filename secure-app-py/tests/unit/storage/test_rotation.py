@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import pytest
@@ -137,8 +136,7 @@ def test_master_key_rotation_survives_crash_at_every_step(
             patch.setattr(Path, "unlink", with_crash_point(Path.unlink))
             patch.setattr(os, "link", with_crash_point(os.link))
             patch.setattr(os, "fsync", with_crash_point(os.fsync))
-            if sys.platform != "win32":
-                patch.setattr(os, "fdatasync", with_crash_point(os.fdatasync))
+            patch.setattr(files, "sync", with_crash_point(files.sync))
             patch.setattr(keyring_module, "sync_directory", with_crash_point(files.sync_directory))
             try:
                 replace_master(keyring, master_key_path)
