@@ -7,6 +7,7 @@ import os
 import socket
 import ssl
 import threading
+import time
 
 import pytest
 
@@ -15,6 +16,7 @@ from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.errors import MisconfiguredError, UnavailableError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
+from nodekit.client.nodes import MIN_LATE_S
 from nodekit.client.settings import read_settings
 from nodekit.client.socket_transport import SocketTransport, run_inline
 from nodekit.tests.test_tls import make_certificate, save_pem
@@ -68,6 +70,26 @@ def test_request_moves_on_from_failed_and_hung_lookups(send):
         port = server.server_address[1]
         urls = [f"{name}.test:{port}" for name in ("unknown", "hung", "node")]
         assert send(urls, 30).url == f"http://node.test:{port}"
+
+
+async def test_slow_lookup_precedes_the_timeout_of_a_readiness_check(monkeypatch):
+    events = []
+
+    def resolve(_, port):
+        events.append("lookup")
+        time.sleep(MIN_LATE_S + 0.05)
+        return socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
+
+    def start_timeout(_, **options):
+        events.append("timeout")
+        return Limits(30, **options)
+
+    monkeypatch.setattr(dns, "resolve", resolve)
+    monkeypatch.setattr(admin_client, "Limits", start_timeout)
+    with scripted(RESPONSE) as server:
+        url = f"http://node.test:{server.server_address[1]}"
+        assert await admin_client.not_ready_reason(url) is None
+    assert events == ["lookup", "timeout"]
 
 
 def test_plain_request_to_tls_server_is_named(send, tmp_path, monkeypatch):

@@ -35,6 +35,7 @@ from mesi_cache.node.member import Member, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
+from mesi_cache.vendor.nodekit.peers.resolver import new_connector
 
 log = logging.getLogger(__name__)
 
@@ -120,12 +121,10 @@ async def _request_release(slot: Config) -> None:
     """Request `slot` from its current holder, which releases it only if it is a stand-in."""
     headers = slot.cluster_secret.headers() if slot.cluster_secret else {}
     context = TlsContexts(slot.tls).client if slot.tls else True
-    # The default resolver starts a thread that blocks the whole event loop under gevent.
-    connector = aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver())
     try:
         async with (
             aiohttp.ClientSession(
-                connector=connector, timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)
+                connector=new_connector(), timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)
             ) as session,
             session.post(slot.url + RELEASE_PATH, headers=headers, ssl=context) as response,
         ):

@@ -53,6 +53,7 @@ from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
 from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
+from mesi_cache.vendor.nodekit.peers.resolver import new_connector
 
 log = logging.getLogger(__name__)
 
@@ -671,10 +672,7 @@ class MembershipChanges:
         client_ssl = self._require_peers().client_ssl
         return aiohttp.ClientSession(
             headers=secret.headers() if secret else {},
-            # The default resolver starts a thread that blocks the whole event loop under gevent.
-            connector=aiohttp.TCPConnector(
-                ssl=client_ssl or True, resolver=aiohttp.ThreadedResolver()
-            ),
+            connector=new_connector(ssl=client_ssl or True),
             timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + 1),
         )
 

@@ -36,6 +36,7 @@ from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.peers.resolver import new_connector
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
 from message_queue.vendor.nodekit.system.files import write_durably
 
@@ -170,7 +171,7 @@ async def _request_admission(config: Config, client_ssl: ssl.SSLContext | None) 
 
 def join_session(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
     """Create the HTTP session for `send_join_request`."""
-    connector = aiohttp.TCPConnector(ssl=client_ssl or True)
+    connector = new_connector(ssl=client_ssl or True)
     timeout = aiohttp.ClientTimeout(total=JOIN_TIMEOUT_S)
     return aiohttp.ClientSession(connector=connector, timeout=timeout)
 

@@ -16,7 +16,7 @@ from yarl import URL
 
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.peers.forwarding import DNS_TTL_S
+from secure_store.vendor.nodekit.peers.resolver import new_connector
 
 CONNECT_TIMEOUT_S = 1.5
 SLICE_BYTES = 256 << 10  # A large body is encrypted in slices, so that other requests get a turn.
@@ -46,7 +46,7 @@ class Forwarder:
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 # The server's own connection limit bounds the number of forwarded requests.
-                connector=aiohttp.TCPConnector(limit=0, ttl_dns_cache=DNS_TTL_S),
+                connector=new_connector(limit=0),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
                 skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),

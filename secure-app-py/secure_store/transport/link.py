@@ -39,6 +39,7 @@ from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
+from secure_store.vendor.nodekit.peers.resolver import new_connector
 
 log = logging.getLogger(__name__)
 
@@ -317,7 +318,7 @@ class ReplicationLinks:
         try:
             async with (
                 asyncio.timeout(connections.CONNECT_TIMEOUT_S),
-                aiohttp.ClientSession() as session,
+                aiohttp.ClientSession(connector=new_connector()) as session,
                 session.get(url, ssl=self._tls.anonymous, allow_redirects=False) as response,
             ):
                 return msgspec.json.decode(await response.read(), type=_ErrorBody)

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 
 from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.peers.resolver import new_connector
 
 RESPONSE_TIMEOUT_S = 5.0
 STREAM_IDLE_TIMEOUT_S = 40.0  # The peer sends a keep-alive every second.
@@ -57,7 +58,7 @@ class PeerProxy:
         self, target: str, authorization: str, total_s: float | None, idle_s: float
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         if self._session is None:
-            self._session = aiohttp.ClientSession()
+            self._session = aiohttp.ClientSession(connector=new_connector())
         if self._session.closed:
             raise aiohttp.ClientConnectionError("this node is shutting down")
         async with self._session.get(

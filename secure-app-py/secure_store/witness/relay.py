@@ -17,7 +17,12 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from secure_store.config import Address
+<<<<<<< ours
 from secure_store.vendor.nodekit.observability.request_log import log_limit
+=======
+from secure_store.vendor.nodekit.peers.dialing import connect_socket
+from secure_store.vendor.nodekit.peers.resolver import resolve
+>>>>>>> theirs
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +116,8 @@ class Relay:
                 if (address := self._nodes.get(self._primary_id)) is not None:
                     try:
                         async with self._until_failover(CONNECT_TIMEOUT_S):
-                            streams = await asyncio.open_connection(address.host, address.port)
+                            sock = await connect_socket(await resolve(address.host, address.port))
+                            streams = await asyncio.open_connection(sock=sock)
                     except OSError as e:
                         log.debug("cannot connect to the primary at %s: %r", address, e)
                     else:

@@ -29,6 +29,7 @@ from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, wrap_bytes
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.log_labels import redact_key_in_text
 from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.vendor.nodekit.peers.resolver import new_connector
 
 TIMEOUT_S = 2.0
 MIN_BYTES_PER_S = 1 << 20  # The timeout of a write grows with its size at this rate.
@@ -286,11 +287,7 @@ class HttpOrigin:
     ) -> Any:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                # The default resolver starts a thread that blocks the whole event loop under
-                # gevent.
-                connector=aiohttp.TCPConnector(
-                    limit=MAX_CONCURRENT_REQUESTS, resolver=aiohttp.ThreadedResolver()
-                ),
+                connector=new_connector(limit=MAX_CONCURRENT_REQUESTS),
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
