@@ -25,7 +25,7 @@ import aiohttp
 import msgspec
 
 from message_queue.config import Config
-from message_queue.core.messages import Membership, Position
+from message_queue.core.messages import MAX_MEMBERS, Membership, Position
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import has_departed, initial_ring
 from message_queue.core.replication import is_valid_ring
@@ -72,15 +72,15 @@ _assignment_decoder = msgspec.json.Decoder(RingAssignment)
 _request_decoder = msgspec.json.Decoder(JoinRequest)
 
 
-def fingerprint(config: Config) -> str:
+def fingerprint(config: Config, peer_count: int | None = None) -> str:
     """Return a hash of the settings that determine where data is placed.
 
     Peers must have the same hash, because initial members with different settings would place
     data on different nodes. It excludes addresses, which are only used for connecting and may
-    differ from node to node.
+    differ from node to node. `peer_count` replaces the length of `--peers`.
     """
-    replicas = min(config.replication_factor, len(config.peers))
-    settings = f"{len(config.peers)} {replicas} {config.virtual_nodes}"
+    count = peer_count or len(config.peers)
+    settings = f"{count} {min(config.replication_factor, count)} {config.virtual_nodes}"
     return hashlib.blake2b(settings.encode(), digest_size=8).hexdigest()
 
 
@@ -111,6 +111,8 @@ def choose_assignment(
         return RingAssignment(stored.position, stored.cluster, ring)
     if config.join:
         return None
+    if stored is not None and len(config.peers) == 1:
+        _check_not_in_larger_cluster(config, stored)
     ring = initial_ring(
         tuple(str(peer) for peer in config.peers),
         config.virtual_nodes,
@@ -118,6 +120,20 @@ def choose_assignment(
         (config.position, config.node_id),
     )
     return RingAssignment(config.position, fingerprint(config), ring)
+
+
+def _check_not_in_larger_cluster(config: Config, stored: Identity) -> None:
+    for count in range(2, MAX_MEMBERS + 1):
+        if fingerprint(config, count) == stored.cluster:
+            peers = [
+                str(config.public_addr) if n == stored.position else "HOST:PORT"
+                for n in range(count)
+            ]
+            raise ConfigError(
+                f"{config.data_dir} belongs to {stored.node_id!r} in a cluster of {count} nodes, "
+                "but --peers is missing or lists only this node. Add the list of its first start: "
+                f"--peers={','.join(peers)}"
+            )
 
 
 def identity(config: Config, assignment: RingAssignment) -> Identity:

@@ -48,7 +48,7 @@ def inspect_log(directory: Path, partitions: Collection[int]) -> InspectedLog:
 
 def describe_repair(remaining: int) -> str:
     """Describe a directory in which some partitions do not count toward majorities yet."""
-    return f"This node is repairing its data. Partitions left to copy: {remaining}"
+    return f"The data directory is not complete yet. Partitions left to copy: {remaining}"
 
 
 def describe_segments(directory: Path, numbers: Collection[int], problem: str) -> str:

@@ -105,6 +105,12 @@ def test_initial_ring_is_not_stored(tmp_path: Path) -> None:
     assert read_ring(initial_config.data_dir) is None
 
 
+def test_restart_without_peers_names_the_missing_flag(tmp_path: Path) -> None:
+    simulate_earlier_run(config(tmp_path, peers_flag(1, 2, 3)), None)
+    with pytest.raises(ConfigError, match=r"--peers=HOST:PORT,127\.0\.0\.1:2,HOST:PORT"):
+        initial_assignment(config(tmp_path))
+
+
 def test_departed_node_does_not_start(tmp_path: Path) -> None:
     initial_config = config(tmp_path, peers_flag(1, 2, 3))
     simulate_earlier_run(initial_config, WITHOUT_B)
