@@ -72,6 +72,7 @@ from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.routes import ON_TOKENS_RELOADED
+from message_queue.vendor.nodekit.observability.request_log import log_refusal
 
 log = logging.getLogger(__name__)
 
@@ -513,6 +514,7 @@ class _Stream:
         """Queue a response. An item without a `cid` gets one only if it has failed."""
         if response.status >= 400:
             self._metrics.errors += 1
+            log_refusal(response.status, response.body)
         if cid is not None or response.status >= 400:
             self._enqueue(frames.encode_response(cid, response), None)
 

@@ -25,6 +25,7 @@ from typing import Final, Protocol
 from aiohttp import WSCloseCode, web
 
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 try:
     from websockets.speedups import apply_mask
@@ -173,6 +174,7 @@ class FrameReader:
                 WSCloseCode.PROTOCOL_ERROR, "unexpected or missing continuation frame"
             )
         if len(self._fragments) + size > self._max_bytes:
+            log_limit("closed a stream that sent a frame larger than --max_body_bytes")
             raise ProtocolError(WSCloseCode.MESSAGE_TOO_BIG, "message too big")
 
     def _add_fragment(

@@ -43,6 +43,7 @@ from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_
 from message_queue.core.operations import NewMessage, Operation, QueuePatterns, Redrive, Response
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger(__name__)
 
@@ -397,7 +398,9 @@ class DeadLetterMover:
         candidates = [entry for entry in ready if entry.lsn not in skipped and entry.lsn <= upto]
         skipped.update(entry.lsn for entry in ready if entry.lsn > upto)
         batch = _select_batch(candidates[:limit], queue)
-        if not batch or len(skipped) > _MAX_SKIPPED:
+        if is_stuck := len(skipped) > _MAX_SKIPPED:
+            log_limit(f"ended a redrive that had skipped {_MAX_SKIPPED} messages")
+        if not batch or is_stuck:
             return None
         bodies = await leader.reader.bodies(batch)
         if bodies is None:

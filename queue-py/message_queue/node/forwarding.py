@@ -37,6 +37,7 @@ from message_queue.core.operations import (
     target_partition,
 )
 from message_queue.core.placement.ring import stable_hash
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 MAX_FORWARDS = 20_000
 """Maximum number of forwarded operations in flight."""
@@ -97,7 +98,9 @@ class ForwardSender:
         elif type(operation) in _TYPES_WITH_LSNS:
             wire_operation, tags = _split_tags(operation)
         forward = Forward(number, wire_operation, order, tags, relay, relayed_for)
-        if len(self._waiting) >= MAX_FORWARDS or not self._send(position, forward):
+        if is_full := len(self._waiting) >= MAX_FORWARDS:
+            log_limit(f"delayed a request: {MAX_FORWARDS} forwarded requests are in flight")
+        if is_full or not self._send(position, forward):
             done(None)
             return None
         self._waiting[position, number] = done, operation

@@ -47,6 +47,7 @@ from message_queue.node.peer_table import PeerTable
 from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger(__name__)
 
@@ -360,6 +361,8 @@ class ClusterMembership:
                 return None
             case ChangeRejected() as reason:
                 status, error = _REJECTIONS[reason]
+                if reason is ChangeRejected.RING_FULL:
+                    log_limit(f"refused a new member: {error}")
                 details = {"change": self.progress()} if status == 409 else {}
                 return error_response(status, error, 1 if status == 503 else 0, **details)
             case ChangeAccepted(version, effects):

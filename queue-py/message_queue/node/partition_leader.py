@@ -90,6 +90,7 @@ from message_queue.node.purging import Purger
 from message_queue.node.queue_keeper import QueueKeeper
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger(__name__)
 
@@ -259,6 +260,7 @@ class PartitionLeader:
             if (rejection := self.fanout.topics.check_publish(op)) is None:
                 self._publisher.begin(op, done)
                 return None
+            log_limit("refused a publish: its batch is too large for the topic's subscriptions")
             response = render(rejection)
         elif isinstance(op, (Peek, Redrive, Export, ListQueues, ListTopics, ChangeRing)):
             node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
@@ -434,6 +436,8 @@ class PartitionLeader:
             )
             poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NO_CONTENT)
         else:
+            if wait_ms:
+                log_limit(f"ended a long poll early: its partition has {MAX_LONG_POLLS} of them")
             self._reply(poll, _NO_CONTENT)
         self.process_output()
 

@@ -20,6 +20,7 @@ from message_queue.core.operations import Publish, ResponseCallback
 from message_queue.core.topic_filter import Steps
 from message_queue.node.dead_letters import MovingNode
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger(__name__)
 
@@ -150,18 +151,16 @@ class Publisher:
             if line and self._loop.time() > line[0].started_s + COSTLY_AFTER_S:
                 self._report_costly(topic)
             while line and self._loop.time() > line[0].started_s + MAX_MATCH_WAIT_S:
-                self._warn(f"topic {topic}: rejected a publish, because its filters are too costly")
+                log_limit("refused a publish: its topic's filters are too costly")
                 self._pop(line).done(_TOO_COSTLY)
         del self._lines[topic]
 
     def _report_costly(self, topic: str) -> None:
-        subscribers = self._topics.subscribers(topic)
-        if costliest := max(subscribers, key=attrgetter("match_steps"), default=None):
-            self._warn(
+        if subscribers := self._topics.subscribers(topic):
+            costliest = max(subscribers, key=attrgetter("match_steps"))
+            message = (
                 f"topic {topic}: the filter of {costliest.queue} is costly for a message, "
                 "which delays the topic's publishes. Simplify the filter"
             )
-
-    def _warn(self, message: str) -> None:
-        if text := self._rate_limiter.filter(message, self._loop.time()):
-            log.warning("%s", text)
+            if text := self._rate_limiter.filter(message, self._loop.time()):
+                log.warning("%s", text)

@@ -61,6 +61,7 @@ from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.forwarding import NO_RESPONSE, ForwardSender
 from message_queue.node.peer_table import PeerTable
+from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger(__name__)
 
@@ -407,6 +408,8 @@ class Router:
             or self._waiting_count >= MAX_WAITING
             or self._waiting_bytes + size > MAX_WAITING_BYTES
         ):
+            if not reason:
+                log_limit("refused a request: too many requests are waiting for an owner")
             pending.reply(definite_failure(reason or "No quorum"))
             return
         now_s = self._loop.time()

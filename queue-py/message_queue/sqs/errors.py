@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from message_queue.core.operations import Response
+from message_queue.vendor.nodekit.observability.request_log import log_refusal
 
 _PREFIX = "AWS.SimpleQueueService."
 # The error codes of the older query protocol, which boto3 still reports as `Error.Code`.
@@ -97,6 +98,7 @@ def to_sqs_error(response: Response) -> SqsError:
 
     SDKs automatically retry `ServiceUnavailable`, and retry `RequestThrottled` more slowly.
     """
+    log_refusal(response.status, response.body)
     body = msgspec.json.decode(response.body, type=dict[str, object])
     message = ": ".join(str(body[key]) for key in ("error", "detail") if key in body)
     if body.get("error") == "No such queue":
