@@ -6,6 +6,9 @@ The benchmark fills one queue with 1 KiB messages. This is the worst case, becau
 them all. It prints each node's memory use, kills all nodes with SIGKILL, and measures the time from
 their restart until a message can be consumed. It then measures the consumption rate, and finally
 the failover time after killing only the owner.
+
+With `--groups`, the messages belong to that many groups. A new owner then builds an entry for each
+message before it serves, as it does for messages with a delay or a TTL.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import tempfile
 import time
 import urllib.request
 from datetime import UTC, datetime
+from itertools import cycle, islice
 from pathlib import Path
 
 import import_paths  # noqa: F401
@@ -109,11 +113,11 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-async def fill(address: str, count: int, body_bytes: int) -> float:
+async def fill(address: str, count: int, body_bytes: int, groups: int) -> float:
     """Produce `count` messages in batches, and return the rate per second."""
     clients = [await LeanClient.connect(address) for _ in range(8)]
-    message_json = b'{"body":"%b"}' % (b"x" * body_bytes)
-    body = b'{"queue":"depth","messages":[%b]}' % b",".join([message_json] * BATCH_SIZE)
+    text = b"x" * body_bytes
+    group_fields = cycle([b',"group_id":"%d"' % number for number in range(groups)] or [b""])
     remaining = count // BATCH_SIZE
     start_s = time.perf_counter()
 
@@ -121,8 +125,12 @@ async def fill(address: str, count: int, body_bytes: int) -> float:
         nonlocal remaining
         while remaining > 0:
             remaining -= 1
+            batch = [b'{"body":"%b"%b}' % (text, each) for each in islice(group_fields, BATCH_SIZE)]
+            body = b'{"queue":"depth","messages":[%b]}' % b",".join(batch)
             status, response_body = await client.post(b"/produce", body)
             while status == 429:
+                if b"memory is full" in response_body:
+                    raise SystemExit("The messages do not fit. Raise --memory_bytes.")
                 await asyncio.sleep(0.1)
                 status, response_body = await client.post(b"/produce", body)
             assert status == 201, (status, response_body)
@@ -182,7 +190,7 @@ async def drain(
     return consumed / (time.perf_counter() - start_s)
 
 
-async def run(cluster: LocalCluster, count: int, body_bytes: int) -> None:
+async def run(cluster: LocalCluster, count: int, body_bytes: int, groups: int) -> None:
     """Run all measurements and print the results."""
     for node_index in range(3):
         cluster.start(node_index)
@@ -190,7 +198,7 @@ async def run(cluster: LocalCluster, count: int, body_bytes: int) -> None:
     await asyncio.sleep(5)  # Let partitions move to their preferred owners.
     owner = cluster.wait_for_owner("depth")
     print(f"empty:      {cluster.describe_memory()}")
-    rate = await fill(cluster.addresses[owner], count, body_bytes)
+    rate = await fill(cluster.addresses[owner], count, body_bytes, groups)
     print(f"filled:     {rate:,.0f}/s in batches of {BATCH_SIZE}")
     print(f"{count:,} deep: {cluster.describe_memory()}")
     await asyncio.sleep(2.5)
@@ -231,11 +239,12 @@ def main() -> None:
         help="Messages to store. Use at least 6000, or none are left for the last measurement.",
     )
     parser.add_argument("--body_bytes", type=int, default=1024)
+    parser.add_argument("--groups", type=int, default=0, help="Message groups. Default: none.")
     args, flags = parser.parse_known_args()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
         cluster = LocalCluster(Path(root), flags)
         try:
-            run_with_uvloop(run(cluster, args.messages, args.body_bytes))
+            run_with_uvloop(run(cluster, args.messages, args.body_bytes, args.groups))
             for log in sorted(Path(root).glob("node*.log")):
                 lines = [
                     line

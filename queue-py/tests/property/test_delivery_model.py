@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from message_queue.core.delivery.backlog import IndexEntry
-from message_queue.core.delivery.in_flight import ReceiptSpans, flatten_entries, receipts_of
+from message_queue.core.delivery.in_flight import ReceiptSpans, receipts_of
 from message_queue.core.delivery.message import (
     MessageMeta,
     Receipt,
@@ -24,6 +24,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import merge_lsn_spans
 from message_queue.core.ids import pack_lsn
+from queue_support.delivery_helpers import flatten_entries
 from queue_support.delivery_invariants import check
 
 pytestmark = pytest.mark.full

@@ -149,15 +149,6 @@ def batch_entries(batch: InFlightBatch) -> list[MessageEntry]:
     return entries
 
 
-def flatten_entries(leased: Iterable[Leased]) -> list[MessageEntry]:
-    """Flatten leased items into one entry per message."""
-    return [
-        entry
-        for item in leased
-        for entry in (batch_entries(item) if type(item) is InFlightBatch else (item,))
-    ]
-
-
 class InFlightBatches:
     """The in-flight batches of one partition, which never overlap.
 

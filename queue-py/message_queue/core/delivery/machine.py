@@ -38,7 +38,6 @@ from message_queue.core.delivery.message import (
     EXPIRED,
     TOPIC_LOG_PREFIX,
     DedupeMark,
-    DedupeMarks,
     MessageEntry,
     MessageMeta,
     Settings,
@@ -172,29 +171,6 @@ class PartitionMachine:
 
     # Restoring state in a new leader
 
-    def restore(
-        self,
-        held: Iterable[tuple[int, bytes, int]],
-        settings: Mapping[str, bytes],
-        leases: bytes,
-        now_ms: int,
-    ) -> list[str]:
-        """Rebuild the machine from the stored state.
-
-        Args:
-            held: The (LSN, meta, body size) of each held put, in LSN order.
-            settings: The stored settings by key.
-            leases: The encoded leases of the previous leader.
-            now_ms: The current cluster time.
-
-        Returns:
-            A description of each record that could not be decoded.
-        """
-        unreadable = self.restore_settings(settings, now_ms)
-        unreadable += self.restore_messages(held, now_ms)
-        self.restore_leases(leases, now_ms)
-        return unreadable
-
     def restore_settings(self, settings: Mapping[str, bytes], now_ms: int) -> list[str]:
         """Restore the settings, and describe any that are unreadable. Call this first."""
         unreadable: list[str] = []
@@ -211,28 +187,29 @@ class PartitionMachine:
                 unreadable.append(f"settings of {name}: {error}")
         return unreadable
 
-    def restore_messages(self, held: Iterable[tuple[int, bytes, int]], now_ms: int) -> list[str]:
-        """Restore held puts, and describe any that are unreadable.
+    def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
+        """Restore one chunk of the index, and describe any puts that are unreadable.
 
-        This may be called repeatedly.
+        Plain messages join the backlog in bulk. Every other put costs a few microseconds, which
+        determines the duration of a failover. Chunks must be restored in LSN order.
         """
+        self.tags.restore_epoch_of(chunk.base)
+        for queue, priority, bits, body_bytes in chunk.plain:
+            self.queues.restore_backlog(queue, chunk.base, bits, priority, body_bytes)
         unreadable: list[str] = []
-        for lsn, raw, body_bytes in held:
-            self.tags.restore_epoch_of(lsn)
+        for lsn, raw, body_bytes in chunk.others:
             try:
                 meta = decode_meta(raw)
             except msgspec.MsgspecError as error:
                 unreadable.append(f"message {message_id(self.partition, lsn)}: {error}")
                 continue
-            match meta:
-                case MessageMeta():
-                    self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
-                case DedupeMark(queue, dedupe_id, distance, until_ms, moved):
-                    self._restore_marks(
-                        lsn, queue, [(dedupe_id, distance, moved)], until_ms, now_ms
-                    )
-                case DedupeMarks(queue, marks, until_ms):
-                    self._restore_marks(lsn, queue, marks, until_ms, now_ms)
+            if type(meta) is MessageMeta:
+                self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
+            elif isinstance(meta, DedupeMark):
+                marks = [(meta.dedupe_id, meta.distance, meta.moved)]
+                self._restore_marks(lsn, meta.queue, marks, meta.until_ms, now_ms)
+            else:
+                self._restore_marks(lsn, meta.queue, meta.marks, meta.until_ms, now_ms)
         return unreadable
 
     def _restore_marks(
@@ -251,13 +228,6 @@ class PartitionMachine:
         group.base_lsn = group.lsn = lsn
         for dedupe_id, distance, moved in marks:
             self.dedupe_window.add(dedupe_key(queue, dedupe_id, moved), group, -distance)
-
-    def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
-        """Restore one chunk of the index, adding plain messages to the backlog in bulk."""
-        for queue, priority, bits, body_bytes in chunk.plain:
-            self.tags.restore_epoch_of(chunk.base)
-            self.queues.restore_backlog(queue, chunk.base, bits, priority, body_bytes)
-        return self.restore_messages(chunk.others, now_ms)
 
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
         """Restore the previous leader's leases. Call this last."""

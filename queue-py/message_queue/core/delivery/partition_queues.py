@@ -21,6 +21,7 @@ delivered while the outcome of its ack is unknown.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 
 from message_queue.core.delivery.backlog import IndexView
@@ -93,6 +94,7 @@ class PartitionQueues:
             if group is None:
                 group = queue.groups[entry.group] = Group()
             if group.head is not None:
+                group.behind = group.behind or deque()
                 group.behind.append(entry)
                 entry.state = BEHIND
                 queue.counts[BEHIND] += 1

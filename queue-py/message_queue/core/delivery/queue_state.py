@@ -22,6 +22,9 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.operations import Ticket
 
+_NO_ENTRIES: deque[MessageEntry] = deque(maxlen=0)
+"""An empty deque that all groups of one message share. Their own would double their memory."""
+
 
 class Waiter(NamedTuple):
     """A consumer in a long poll."""
@@ -45,7 +48,7 @@ class Group:
     def __init__(self) -> None:
         self.head: MessageEntry | None = None
         """The oldest held message, or None if the group is empty."""
-        self.behind: deque[MessageEntry] = deque()
+        self.behind = _NO_ENTRIES
         """The later messages in order. It may still list removed ones (see `gone`)."""
         self.gone = 0
         """The number of entries in `behind` that were removed before they became the head."""

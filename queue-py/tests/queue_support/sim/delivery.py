@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from message_queue.api.responses import render, render_optional
-from message_queue.core.delivery.in_flight import Leased, flatten_entries, receipts_of
+from message_queue.core.delivery.in_flight import Leased, receipts_of
 from message_queue.core.delivery.machine import SETTINGS_PREFIX, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, Receipt, decode_meta
 from message_queue.core.ids import message_id, pack_lsn, parse_id, unpack_lsn
@@ -36,6 +36,7 @@ from message_queue.core.replication import (
     LeadershipLost,
     PartitionState,
 )
+from queue_support.delivery_helpers import flatten_entries, restore
 from queue_support.delivery_invariants import check
 from queue_support.sim.checker import StoppingHarness
 from queue_support.sim.core_node import SimNode, through_codec
@@ -78,7 +79,7 @@ class DeliveryNode(SimNode):
         }
         if acquired.leases:
             self.host.cover("leases_passed_on")
-        assert not machine.restore(held, settings, acquired.leases, self.cluster_ms())
+        assert not restore(machine, held, settings, acquired.leases, self.cluster_ms())
         self.machines[partition] = machine
         self.process_results(partition)
 

@@ -7,7 +7,7 @@ if its last lease expired and one more failure would dead-letter it.
 
 from __future__ import annotations
 
-from message_queue.core.delivery.in_flight import decode_leases, encode_leases, flatten_entries
+from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import (
     MAX_LEASE_MS,
     MessageEntry,
@@ -16,6 +16,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from queue_support.delivery_helpers import flatten_entries
 from queue_support.delivery_invariants import check
 
 EPOCH = 3

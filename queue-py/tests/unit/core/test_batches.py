@@ -14,7 +14,7 @@ import msgspec
 
 from message_queue.api.responses import ONE_ACKED, render, render_optional
 from message_queue.core.delivery.backlog import IndexEntry
-from message_queue.core.delivery.in_flight import InFlightBatch, flatten_entries
+from message_queue.core.delivery.in_flight import InFlightBatch
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.delivery.partition_queues import PartitionQueues
@@ -23,6 +23,7 @@ from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import message_id, pack_lsn
 from message_queue.core.operations import NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
+from queue_support.delivery_helpers import flatten_entries
 from queue_support.delivery_invariants import check
 
 RUN_LENGTH = 20

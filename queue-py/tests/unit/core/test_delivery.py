@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from message_queue.core.delivery.in_flight import flatten_entries
 from message_queue.core.delivery.message import (
     MAX_LEASE_MS,
     MessageEntry,
@@ -17,6 +16,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from queue_support.delivery_helpers import flatten_entries
 from queue_support.delivery_invariants import check
 
 EPOCH = 3

@@ -13,7 +13,6 @@ from message_queue.core.delivery.in_flight import (
     InFlightBatch,
     decode_leases,
     encode_leases,
-    flatten_entries,
     receipts_of,
 )
 from message_queue.core.delivery.message import (
@@ -26,6 +25,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
+from queue_support.delivery_helpers import flatten_entries
 from queue_support.delivery_invariants import check
 
 EPOCH = 3

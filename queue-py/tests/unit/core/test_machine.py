@@ -14,7 +14,7 @@ import pytest
 
 from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery import proposals
-from message_queue.core.delivery.in_flight import encode_leases, flatten_entries
+from message_queue.core.delivery.in_flight import encode_leases
 from message_queue.core.delivery.machine import (
     MAX_PRODUCE_BATCH_BYTES,
     SETTINGS_PREFIX,
@@ -35,6 +35,7 @@ from message_queue.core.operations import (
     ack_statuses_decoder,
 )
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
+from queue_support.delivery_helpers import flatten_entries, restore
 from queue_support.delivery_invariants import check
 
 PARTITION = 5
@@ -156,7 +157,7 @@ class Harness:
         harness = Harness(PartitionMachine(PARTITION, EPOCH + 1, lambda _: True))
         harness.now = self.now
         held = [(lsn, meta, len(body)) for lsn, (meta, body) in sorted(self.held.items())]
-        assert harness.machine.restore(held, self.settings, leases, self.now) == []
+        assert restore(harness.machine, held, self.settings, leases, self.now) == []
         harness.drain()
         return harness
 
@@ -597,7 +598,7 @@ def test_restore_reports_unreadable_records_and_keeps_the_rest() -> None:
     lsn, (meta, body) = next(iter(harness.held.items()))
     machine = PartitionMachine(PARTITION, EPOCH + 1, lambda _: True)
     held = [(lsn, meta, len(body)), (lsn + 1, b"\xc1", 0)]
-    problems = machine.restore(held, {SETTINGS_PREFIX + "q": b"{"}, b"", 0)
+    problems = restore(machine, held, {SETTINGS_PREFIX + "q": b"{"}, b"", 0)
     assert len(problems) == 2
     assert machine.queues.table.length("q") == 1
 

@@ -14,6 +14,7 @@ from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import message_id, message_uuid, pack_lsn, parse_id, tag_lsn
 from message_queue.core.operations import NewMessage, Produce
 from message_queue.core.replication import AckDraft, Draft, PutDraft, SetDraft
+from queue_support.delivery_helpers import restore
 
 EPOCH, TAG = 1024, (1 << 29) - 1
 
@@ -79,7 +80,7 @@ def test_combined_marks_survive_a_failover_and_expire_together() -> None:
     assert isinstance(marks, PutDraft)
     assert isinstance(setting, SetDraft)
     successor = PartitionMachine(0, 2 * EPOCH, lambda _: True)
-    successor.restore([(pack_lsn(EPOCH, 4), marks.meta, 0)], {setting.key: setting.value}, b"", 0)
+    restore(successor, [(pack_lsn(EPOCH, 4), marks.meta, 0)], {setting.key: setting.value}, b"", 0)
     produce(successor, 10, "b", "c")
     assert commit(successor) == ()
     assert last_ids(successor) == last_ids(machine)

@@ -6,9 +6,10 @@ import random
 
 import pytest
 
-from message_queue.core.delivery.in_flight import decode_leases, encode_leases, flatten_entries
+from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import MessageEntry, Settings, State
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from queue_support.delivery_helpers import flatten_entries
 from queue_support.delivery_invariants import check
 
 LEASE_MS = 100
