@@ -310,7 +310,9 @@ async def run_node(
     audit, engine = node.audit, node.engine
     with reporting_file_errors(config):
         # A witness can elect this node within seconds, so the background scan would be too late.
-        if state.desired.witness_id and (damage := scan_database(path, keyring)):
+        # A primary that is continuing alone is not elected, and clients are waiting for its start.
+        is_electable = state.desired.witness_id and (state.desired.in_step or not state.is_primary)
+        if is_electable and (damage := scan_database(path, keyring)):
             node.disk.report_damage(damage)
         writer = Writer(
             database,

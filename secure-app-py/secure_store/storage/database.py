@@ -152,6 +152,8 @@ class Database(StateTables):
         Raises:
             CorruptDataError: A row was added, removed or replaced.
         """
+        # The index leads to the values in random order, and the default cache has only 2 MB.
+        self.db.execute("PRAGMA cache_size = -32768")  # In KiB.
         summary = self.read_summary()
         set_hash, rows = 0, 0
         try:

@@ -73,7 +73,7 @@ class Scan:
         self.is_finished = self._row_index is None
 
     def _look_up_keys(self, database: Database, rows_left: int, bytes_left: int) -> None:
-        """Read the next keys as a request would, which reveals missing and outdated rows."""
+        """Read the next keys as a request would, which reveals lost rows and bad indexes."""
         # Before the first record, any rows belong to a snapshot that is being installed.
         page = database.keys_from(self._next_key, BATCH_ROWS) if database.applied().seq else []
         for key, state in page:
@@ -94,9 +94,6 @@ class Scan:
 def _verify_row(database: Database, table: Table, identity: list[Any], ciphertext: bytes) -> None:
     try:
         database.keyring.decrypt(table.aad(*identity), ciphertext)
-        # A read finds a value through an index, which the table's own order does not use.
-        if table.name == "vals" and database.value_row_id(*identity[1:]) != identity[0]:
-            raise CorruptDataError("the index of the values is wrong")
     # Corruption can change the SQLite type of a column.
     except (CorruptDataError, TypeError, AttributeError) as e:
         raise CorruptDataError(f"row {identity} of the table {table.name!r}: {e}") from None
@@ -133,7 +130,10 @@ def _shows_damage(error: Exception) -> bool:
 
 
 def scan_database(path: Path, keyring: Keyring) -> str:
-    """Run a whole pass at full speed. Return a description of the damage, or "" if it has none."""
+    """Run a whole pass at full speed. Return a description of the damage, or "" if it has none.
+
+    This performs no lookups. The caller must have run `check_rows`, which verifies their indexes.
+    """
     scan = Scan(path, keyring)
     scan.run_batch(1 << 62, 1 << 62)
     return scan.damage

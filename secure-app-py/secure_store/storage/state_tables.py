@@ -162,12 +162,6 @@ class StateTables(Connection):
         except CorruptDataError as e:
             raise CorruptDataError(f"version {version} of the key {key!r}: {e}") from None
 
-    def value_row_id(self, key: str, version: int) -> int | None:
-        """Return the ID of the row to which the index leads for one version, or None."""
-        sql = "SELECT id FROM vals WHERE key = ? AND version = ?"
-        row = self.db.execute(sql, (key, version)).fetchone()
-        return None if row is None else int(row[0])
-
     def keys_from(self, start: str, limit: int) -> list[tuple[str, KeyState]]:
         """Return up to `limit` keys from `start` on, in order, with their decrypted states."""
         index = self.row_index
