@@ -17,12 +17,9 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from secure_store.config import Address
-<<<<<<< ours
 from secure_store.vendor.nodekit.observability.request_log import log_limit
-=======
 from secure_store.vendor.nodekit.peers.dialing import connect_socket
 from secure_store.vendor.nodekit.peers.resolver import resolve
->>>>>>> theirs
 
 log = logging.getLogger(__name__)
 
