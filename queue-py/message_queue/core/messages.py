@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from enum import IntEnum
 from itertools import accumulate
 from typing import Annotated, Final, assert_never, final
@@ -631,16 +631,6 @@ def bodies_of(puts: Puts) -> list[bytes]:
     """Split a run into its bodies."""
     sizes, bodies = sizes_of(puts), puts.bodies
     return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
-
-
-def expand_runs(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
-    """Yield the entries, with each run expanded into individual puts."""
-    for entry in entries:
-        if type(entry) is Puts:
-            for offset, body in enumerate(bodies_of(entry)):
-                yield Put(entry.seq + offset, entry.meta, body)
-        else:
-            yield entry
 
 
 def well_formed_run(puts: Puts) -> bool:

@@ -88,8 +88,7 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     position, after_queue = lsn_from_wire(op.after), op.after_queue
     size = 0
     copies: dict[int, TopicPosition] = {}
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + PAGE_TIME_S
+    deadline_s = asyncio.get_running_loop().time() + PAGE_TIME_S
     for lsn, record, source, is_match in _page_items(leader, op, puts):
         position, after_queue = (lsn - 1, source.queue) if source else (lsn, "")
         if record is not None and (is_match is None or await is_match()):
@@ -98,7 +97,7 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
             records.append(_json.encode(record))
             size += len(records[-1])
         # Headers and a topic's copies are known only after the read.
-        if size > PAGE_BYTES or loop.time() > deadline_s:
+        if size > PAGE_BYTES or asyncio.get_running_loop().time() > deadline_s:
             break
     else:
         position, after_queue = lsns[-1] if lsns else upto, ""

@@ -12,7 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from message_queue.api.responses import definite_failure, error_response
 from message_queue.core.delivery.topics import Matches, PartitionTopics
@@ -51,8 +51,7 @@ class MatchScheduler:
             while self._steps < SLICE_STEPS:
                 self._steps += next(match)
         except StopIteration as end:
-            result: _T = end.value
-            return result
+            return cast("_T", end.value)
         return None
 
     async def next_slice(self) -> None:

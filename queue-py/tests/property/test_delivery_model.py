@@ -24,7 +24,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import merge_lsn_spans
 from message_queue.core.ids import pack_lsn
-from queue_support.delivery_helpers import flatten_entries
+from queue_support.delivery_helpers import backlog_lsns, flatten_entries
 from queue_support.delivery_invariants import check
 
 pytestmark = pytest.mark.full
@@ -517,7 +517,9 @@ class DeliveryMachine(RuleBasedStateMachine):
             for lsn in range(batch.first, batch.last + 1)
         }
         held |= {
-            lsn for queue in self.queues.table.by_name.values() for _, lsn in queue.backlog.lsns()
+            lsn
+            for queue in self.queues.table.by_name.values()
+            for lsn in backlog_lsns(queue.backlog)
         }
         assert self.queues.table.held == len(held)
         assert held == {message.lsn for message in self.model.messages}

@@ -15,7 +15,6 @@ from message_queue.core.messages import (
     LogEntry,
     Put,
     Puts,
-    expand_runs,
     is_valid_message,
     last_seq,
     put_entry,
@@ -24,6 +23,7 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication.state import RecordSet
 from message_queue.storage.records import RecordPuts, UnreadableRecordError, decode, encode
+from queue_support.replication_invariants import expand_runs
 
 EPOCH = 65
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from message_queue.core.delivery.backlog import IndexChunk
-from message_queue.core.delivery.in_flight import InFlightBatch, Leased, batch_entries
+from message_queue.core.delivery.backlog import Backlog, IndexChunk, WaitingBatches
+from message_queue.core.delivery.in_flight import InFlightBatch, Leased, Timers, batch_entries
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import MessageEntry
+from message_queue.core.delivery.message import PRIORITIES, MessageEntry
 
 
 def flatten_entries(leased: Iterable[Leased]) -> list[MessageEntry]:
@@ -35,3 +35,24 @@ def restore(
         unreadable += machine.restore_chunk(IndexChunk(put[0] & ~1023, (), [put], 0), now_ms)
     machine.restore_leases(leases, now_ms)
     return unreadable
+
+
+def backlog_lsns(backlog: Backlog) -> list[int]:
+    """Return the LSN of every waiting message."""
+    return [lsn for priority in range(PRIORITIES) for lsn in backlog.first(priority, backlog.count)]
+
+
+def cached_lsns(batches: WaitingBatches) -> list[int]:
+    """Return the LSN of every cached body."""
+    return [
+        lsn
+        for block in batches._blocks.values()
+        for batch in block
+        for lsn, body in enumerate(batch.bodies, batch.first)
+        if body is not None
+    ]
+
+
+def all_timers(timers: Timers) -> list[tuple[int, int]]:
+    """Return all timers, including stale ones."""
+    return list(timers._heap)

@@ -7,13 +7,14 @@ from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import CHUNK_BITS
 from message_queue.core.ids import pack_lsn
+from queue_support.delivery_helpers import all_timers, backlog_lsns, cached_lsns
 
 
 def check(queues: PartitionQueues) -> None:
     """Raise AssertionError for the first invariant that does not hold. O(messages)."""
     table = queues.table
     timers: dict[int, int] = {}
-    for due_ms, lsn in table.timers.all():
+    for due_ms, lsn in all_timers(table.timers):
         timers[lsn] = min(due_ms, timers.get(lsn, due_ms))
     for lsn, entry in table.entries.items():
         # Every entry is stored under its own LSN and is still held.
@@ -53,7 +54,7 @@ def check(queues: PartitionQueues) -> None:
     assert table.in_flight.count == sum(1 for _ in table.in_flight)
     all_waiting = {pack_lsn(*lsn) for lsn in queues.purges.uncommitted.lsns()}
     for queue in table.by_name.values():
-        waiting = {lsn for _, lsn in queue.backlog.lsns()}
+        waiting = set(backlog_lsns(queue.backlog))
         assert not waiting & (set(table.entries) | in_batches), (
             "a message is both active and in the backlog"
         )
@@ -66,7 +67,7 @@ def check(queues: PartitionQueues) -> None:
     for name in queues.retention.due_ms:
         assert table.settings(name).retention_ms is not None
     # Every cached body belongs to a message that is waiting or being purged.
-    assert set(table.waiting_batches.lsns()) <= all_waiting, "a body outlives its message"
+    assert set(cached_lsns(table.waiting_batches)) <= all_waiting, "a body outlives its message"
 
 
 def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) -> None:

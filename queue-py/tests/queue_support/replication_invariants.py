@@ -7,9 +7,9 @@ and checks each new leader against that history.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from message_queue.core.messages import Ack, LogEntry, Put, ReplicaStatus, expand_runs
+from message_queue.core.messages import Ack, LogEntry, Put, Puts, ReplicaStatus, bodies_of
 from message_queue.core.replication import PartitionState, Replicator
 from message_queue.core.sequence_sets import Intervals, SequenceSet
 
@@ -146,3 +146,13 @@ class CommitHistory:
             assert not reappeared, (
                 f"partition {partition}: {reappeared} is held again after its ack"
             )
+
+
+def expand_runs(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
+    """Yield the entries, with each run expanded into individual puts."""
+    for entry in entries:
+        if type(entry) is Puts:
+            for offset, body in enumerate(bodies_of(entry)):
+                yield Put(entry.seq + offset, entry.meta, body)
+        else:
+            yield entry

@@ -151,6 +151,19 @@ def test_match_ends_with_the_ownership(tmp_path: Path, fault: str) -> None:
 
 
 @pytest.mark.usefixtures("slow_matching")
+def test_relayed_publish_waits_for_its_match(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await cluster.call(Subscribe("t", "costly", COSTLY))
+        owner, second, _ = cluster.roles("t")
+        cluster.stall(owner, second)
+        await cluster.sleep(3)
+        assert cluster.roles("t")[0] is owner
+        assert (await cluster.request(publish(1, 10_000), second)).status == 201
+
+    run_script(tmp_path, script)
+
+
+@pytest.mark.usefixtures("slow_matching")
 def test_line_is_limited_in_time_and_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(publishing, "MAX_MATCH_WAIT_S", 2)
     monkeypatch.setattr(node, "MAX_QUEUED_BYTES", 20_000)

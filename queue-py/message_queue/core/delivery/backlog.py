@@ -375,12 +375,6 @@ class Backlog:
         self.bytes += purged.bytes
         self._head = None
 
-    def lsns(self) -> Iterator[tuple[int, int]]:
-        """Yield the (priority, LSN) of every waiting message."""
-        for priority, level in enumerate(self._levels):
-            for lsn in level.lsns() if level is not None else ():
-                yield priority, pack_lsn(*lsn)
-
 
 # Bodies of messages in backlogs
 
@@ -537,14 +531,6 @@ class WaitingBatches:
         # The followers committed some of these before the local disk had them.
         entries = map(self.entry, compress(range(base, base + _BLOCK_SIZE), selectors))
         return sum([index_entry.body_bytes for index_entry in entries if index_entry is not None])
-
-    def lsns(self) -> Iterator[int]:
-        """Yield the LSN of every cached body."""
-        for block in self._blocks.values():
-            for batch in block:
-                for offset, body in enumerate(batch.bodies):
-                    if body is not None:
-                        yield batch.first + offset
 
     # Removing messages
 

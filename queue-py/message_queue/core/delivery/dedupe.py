@@ -74,7 +74,8 @@ class DedupeWindow:
         self._table = DigestTable(self._groups)
         """The group's number and the message's offset for each `dedupe_key`."""
         self._last_number = 0
-        self._ids = 0
+        self.memory_bytes = 0
+        """The approximate memory used by the window."""
         self.bytes_by_queue: dict[str, int] = {}
         """The share of `memory_bytes` of each queue that has a group."""
 
@@ -91,7 +92,7 @@ class DedupeWindow:
         self._last_number += 1
         group = self._groups[self._last_number] = MarkGroup(self._last_number, queue, until_ms)
         self._order.append(group)
-        self.bytes_by_queue[queue] = self.bytes_by_queue.get(queue, 0) + GROUP_BYTES
+        self._charge(queue, GROUP_BYTES)
         return group
 
     def add(self, key: bytes, group: MarkGroup, offset: int) -> None:
@@ -99,8 +100,7 @@ class DedupeWindow:
         if group.number in self._groups:
             self._table.add(key, group.number, offset)
             group.ids += 1
-            self._ids += 1
-            self.bytes_by_queue[group.queue] += ID_BYTES
+            self._charge(group.queue, ID_BYTES)
 
     def sort(self) -> None:
         """Restore the expiry order after groups were added out of order."""
@@ -138,23 +138,17 @@ class DedupeWindow:
         mark_lsns = []
         for group in groups:
             if self._groups.pop(group.number, None) is not None:
-                self._ids -= group.ids
-                group_bytes = GROUP_BYTES + ID_BYTES * group.ids
-                if remaining := self.bytes_by_queue.pop(group.queue) - group_bytes:
-                    self.bytes_by_queue[group.queue] = remaining
+                self._charge(group.queue, -GROUP_BYTES - ID_BYTES * group.ids)
                 if group.lsn:
                     mark_lsns.append(group.lsn)
         if groups and not self._groups:  # Only insertions reclaim the table's memory.
             self._table = DigestTable(self._groups)
         return mark_lsns
 
-    @property
-    def memory_bytes(self) -> int:
-        """The approximate memory used by the window. O(1)."""
-        return ID_BYTES * self._ids + GROUP_BYTES * len(self._groups)
-
-    def __len__(self) -> int:
-        return self._ids
+    def _charge(self, queue: str, size_bytes: int) -> None:
+        self.memory_bytes += size_bytes
+        if total := self.bytes_by_queue.pop(queue, 0) + size_bytes:
+            self.bytes_by_queue[queue] = total
 
 
 def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:

@@ -210,10 +210,6 @@ class Dispatcher:
             del queue.waiters[token]
             self._table.drop_if_idle(queue)
 
-    def waiting(self) -> list[int]:
-        """Return the tokens of all waiting consumers."""
-        return list(self._queue_by_token)
-
     def resume(self, now_ms: int) -> None:
         """End a pause and serve the consumers that waited during it. O(waiters)."""
         self.paused = False

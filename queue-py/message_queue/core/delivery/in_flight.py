@@ -215,9 +215,6 @@ class InFlightBatches:
         batch = block[index]
         return batch if lsn < batch.first + batch.count else None
 
-    def __contains__(self, lsn: object) -> bool:
-        return isinstance(lsn, int) and self.find(lsn) is not None
-
     def __iter__(self) -> Iterator[InFlightBatch]:
         for block in self._blocks.values():
             yield from block
@@ -376,7 +373,3 @@ class Timers:
         self._heap = list(timers)
         self._peak = 0
         heapify(self._heap)
-
-    def all(self) -> list[tuple[int, int]]:
-        """Return all timers, including stale ones."""
-        return list(self._heap)

@@ -23,7 +23,6 @@ from message_queue.core.messages import (
     PeerMessage,
     Put,
     WithdrawRecord,
-    expand_runs,
     frame_decoder,
     leader_of,
 )
@@ -40,6 +39,7 @@ from queue_support.replication_invariants import (
     check_leaders,
     check_node,
     check_state,
+    expand_runs,
 )
 
 PARTITION = 0

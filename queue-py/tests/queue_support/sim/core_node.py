@@ -16,7 +16,6 @@ from message_queue.core.messages import (
     LogRecord,
     Put,
     WithdrawRecord,
-    expand_runs,
     frame_decoder,
     leader_of,
 )
@@ -32,6 +31,7 @@ from message_queue.core.replication import (
     Replicator,
     RunDraft,
 )
+from queue_support.replication_invariants import expand_runs
 from testkit.sim import (
     Damaged,
     Disk,

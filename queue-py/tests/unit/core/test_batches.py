@@ -23,7 +23,7 @@ from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import message_id, pack_lsn
 from message_queue.core.operations import NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
-from queue_support.delivery_helpers import flatten_entries
+from queue_support.delivery_helpers import cached_lsns, flatten_entries
 from queue_support.delivery_invariants import check
 
 RUN_LENGTH = 20
@@ -125,10 +125,10 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     for first in (1, 1 + RUN_LENGTH):
         store(queues, first, keep_bodies=False)
     assert len(queues.table.entries) == 0
-    assert sorted(queues.table.waiting_batches.lsns()) == list(range(1, 1 + 2 * RUN_LENGTH))
+    assert sorted(cached_lsns(queues.table.waiting_batches)) == list(range(1, 1 + 2 * RUN_LENGTH))
     index_view.upto = 1 + RUN_LENGTH
     store(queues, 1 + 2 * RUN_LENGTH, keep_bodies=False)
-    assert sorted(queues.table.waiting_batches.lsns()) == list(
+    assert sorted(cached_lsns(queues.table.waiting_batches)) == list(
         range(1 + RUN_LENGTH, 1 + 3 * RUN_LENGTH)
     )
     first, *others = queues.dispatcher.take("q", 2 * RUN_LENGTH, 100, 0)
@@ -139,7 +139,7 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     assert [entry.body for entry in flatten_entries(others)] == [body(lsn) for lsn in range(21, 41)]
     index_view.upto = 10 * RUN_LENGTH
     store(queues, 1 + 3 * RUN_LENGTH, keep_bodies=False)
-    assert list(queues.table.waiting_batches.lsns()) == []
+    assert cached_lsns(queues.table.waiting_batches) == []
     assert queues.table.waiting_batches.bytes == 0
 
 

@@ -16,7 +16,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from queue_support.delivery_helpers import flatten_entries
+from queue_support.delivery_helpers import all_timers, flatten_entries
 from queue_support.delivery_invariants import check
 
 EPOCH = 3
@@ -191,6 +191,6 @@ def test_acked_messages_leave_no_state_behind() -> None:
         queues.remove_all([(entry.lsn, entry.lsn)], 0)
     check(queues)
     assert queues.table.length("q") == 0
-    assert len(queues.table.timers.all()) <= 1_100, "stale timers are trimmed"
+    assert len(all_timers(queues.table.timers)) <= 1_100, "stale timers are trimmed"
     assert queues.table.delivered == {}
     assert queues.table.resident_bytes == 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 
-from message_queue.core.delivery.dedupe import DedupeWindow, dedupe_key
+from message_queue.core.delivery.dedupe import GROUP_BYTES, ID_BYTES, DedupeWindow, dedupe_key
 from message_queue.core.delivery.digest_table import DIGEST_BYTES, DigestTable
 
 
@@ -51,5 +51,5 @@ def test_window_stays_near_its_memory_estimate_while_ids_expire() -> None:
         used_bytes = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert len(window) == 500 * 32
-    assert used_bytes < 1.25 * window.memory_bytes < 64 * len(window)
+    assert window.memory_bytes == 500 * (GROUP_BYTES + 32 * ID_BYTES)
+    assert used_bytes < 1.25 * window.memory_bytes < 64 * 500 * 32

@@ -25,7 +25,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
-from queue_support.delivery_helpers import flatten_entries
+from queue_support.delivery_helpers import all_timers, flatten_entries
 from queue_support.delivery_invariants import check
 
 EPOCH = 3
@@ -77,7 +77,7 @@ def test_batch_has_one_lease_and_is_acked_at_once() -> None:
     (batch,) = queues.dispatcher.take("q", COUNT, 100, 0)
     assert isinstance(batch, InFlightBatch)
     assert not queues.table.entries
-    assert len(queues.table.timers.all()) == 1
+    assert len(all_timers(queues.table.timers)) == 1
     assert queues.leases.settle_span(1, COUNT, "3.1") == [(1, COUNT, DONE)]
     assert queues.leases.settle_span(1, COUNT, "3.1") == [(1, COUNT, SETTLING)]
     check(queues)

@@ -87,4 +87,4 @@ def test_combined_marks_survive_a_failover_and_expire_together() -> None:
     for leader in (machine, successor):
         leader.tick(DEDUPE_WINDOW_MS)
         assert commit(leader) == (AckDraft(((EPOCH, 4, 4),)),)
-        assert len(leader.dedupe_window) == 0
+        assert leader.dedupe_window.memory_bytes == 0

@@ -21,6 +21,7 @@ from message_queue.core.delivery.message import MessageMeta, Verdict
 from message_queue.core.delivery.partition_queues import MAX_IDLE_QUEUES, PartitionQueues
 from message_queue.core.ids import pack_lsn
 from message_queue.core.operations import MAX_RESPONSE_BYTES
+from queue_support.delivery_helpers import all_timers, cached_lsns
 from queue_support.delivery_invariants import check
 
 MEGABYTE = 1 << 20
@@ -112,7 +113,7 @@ def test_repeated_extends_do_not_leak_timers() -> None:
     leased = leased_lsns(queues.dispatcher.take("q", 3, 1_000, 0))
     for now_ms in range(10_000):
         assert queues.leases.extend(leased[now_ms % 3], None, 30_000_000, now_ms) is Verdict.DONE
-    assert len(queues.table.timers.all()) < 2_000
+    assert len(all_timers(queues.table.timers)) < 2_000
     check(queues)
     queues.tick(30_000_000 + 9_999)
     check(queues)
@@ -158,7 +159,7 @@ def test_memory_estimate_includes_headers_and_overhead(
     allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert allocated / 2 < waiting_batches.bytes < allocated * 2
-    for lsn in list(waiting_batches.lsns()):
+    for lsn in cached_lsns(waiting_batches):
         assert waiting_batches.take_batch("q", 0, lsn, lsn).bodies is not None
     assert waiting_batches.bytes == 0
 

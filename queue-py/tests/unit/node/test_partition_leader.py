@@ -113,7 +113,7 @@ async def test_cancel_after_delivery_releases_message(
     timed_out = await perform(leader, Consume("q", 1, False, 1))
     assert timed_out is not None
     assert timed_out.status == 204
-    assert not leader.machine.queues.dispatcher.waiting()
+    assert not leader.machine.queues.dispatcher._queue_by_token
 
 
 async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> None:
