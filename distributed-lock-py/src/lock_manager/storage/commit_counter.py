@@ -4,8 +4,8 @@ If the end of the WAL is truncated or corrupt, SQLite starts as if those commits
 The node would then forget votes and entries that it has acknowledged. To detect this, the number of
 each commit is written to this file, in place and without an fsync.
 
-The count is exact after the process is killed. After a power failure it may be too low but never
-too high, so it is always a lower bound.
+The count is exact after the process is killed. After a power failure, or on a full copy-on-write
+file system, it may be too low but never too high, so it is always a lower bound.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 
 from lock_manager.storage.directory import COMMITS_FILE
 from lock_manager.storage.errors import CorruptStoreError
-from lock_manager.vendor.nodekit.lifecycle.disk.errors import indicates_damage
+from lock_manager.vendor.nodekit.lifecycle.disk.errors import indicates_damage, indicates_full_disk
 from lock_manager.vendor.nodekit.system import files
 
 _RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
@@ -40,11 +40,15 @@ class CommitCounter:
     def record(self, commits: int) -> None:
         """Record that the commit with this number is synced."""
         self.commits = commits
-        if sys.platform == "win32":
-            self._file.seek(0)
-            self._file.write(_encode_record(commits))
-        else:
-            os.pwrite(self._file.fileno(), _encode_record(commits), 0)
+        try:
+            if sys.platform == "win32":
+                self._file.seek(0)
+                self._file.write(_encode_record(commits))
+            else:
+                os.pwrite(self._file.fileno(), _encode_record(commits), 0)
+        except OSError as error:
+            if not indicates_full_disk(error):  # Under btrfs or ZFS, even overwriting needs space.
+                raise
 
     def fileno(self) -> int:
         """Return the file's descriptor."""

@@ -4,7 +4,7 @@ A data directory contains these entries:
 
 * `lock` is locked for as long as the process runs.
 * `identity.json` names the node and its store. It is rewritten when the node moves.
-* `raft.sqlite3` is the database, together with its `-wal` and `-shm` files.
+* `raft.sqlite3` is the database, together with its `-wal` file. Readers can leave a `-shm` file.
 * `commits` is described in `commit_counter`.
 * `reserve` is described in `disk_reserve`.
 * `salvaged.json` is described in `salvage`.

@@ -48,6 +48,9 @@ def connect(file: Path, *, is_new: bool = False) -> sqlite3.Connection:
     """Open the database for writing."""
     connection = sqlite3.connect(file, isolation_level=None, check_same_thread=False, timeout=0)
     try:
+        # Before the first access, this keeps the WAL's index in ordinary memory. Otherwise SQLite
+        # maps the `-shm` file, and on a full copy-on-write file system, changing it raises SIGBUS.
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         if is_new:  # This lets the file shrink later without free space for a second copy.
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         connection.execute("PRAGMA journal_mode = WAL")
@@ -55,7 +58,6 @@ def connect(file: Path, *, is_new: bool = False) -> sqlite3.Connection:
         connection.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync is not durable.
         connection.execute("PRAGMA checkpoint_fullfsync = ON")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
-        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute("PRAGMA temp_store = MEMORY")
         # Some builds zero deleted pages by default, which needs as much space in the WAL.
         connection.execute("PRAGMA secure_delete = OFF")

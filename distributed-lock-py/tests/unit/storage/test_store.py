@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import shutil
 import sqlite3
+import sys
 import threading
 import time
 from collections.abc import Iterable
@@ -105,6 +107,31 @@ async def test_commits_of_a_killed_process_are_synced_before_use(
     wal = (killed / "raft.sqlite3-wal").stat()
     assert any(os.path.samestat(wal, status) for status in synced)
     await store.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+async def test_no_file_is_mapped_into_memory(tmp_path: Path) -> None:
+    """On a full copy-on-write file system, a write to a mapped page would raise SIGBUS."""
+    for write in sample_writes()[:2]:  # A new store, and then an existing one.
+        store = Store.open(tmp_path, OWNER)
+        await submit_and_wait(store, [write])
+        mappings = await asyncio.to_thread(Path("/proc/self/maps").read_text)
+        await store.close()
+        assert str(tmp_path) not in mappings
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no pwrite")
+async def test_commit_succeeds_without_space_to_overwrite_its_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Store.open(tmp_path, OWNER)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        await submit_and_wait(store, sample_writes()[:1])
+    await store.close()
+    reopened = Store.open(tmp_path, OWNER)
+    assert len(reopened.restored.entries) == 8
+    await reopened.close()
 
 
 async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
