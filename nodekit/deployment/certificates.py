@@ -19,7 +19,6 @@ from ..system.files import unlink, write_private
 VALID_DAYS = 825  # macOS rejects a server certificate that is valid for longer.
 AUTHORITY_VALID_DAYS = 3650
 CLOCK_TOLERANCE = datetime.timedelta(minutes=5)
-_AUTHORITY = x509.BasicConstraints(ca=True, path_length=0)
 
 
 class KeyPair(NamedTuple):
@@ -67,22 +66,19 @@ def create_authority(service: str) -> KeyPair:
         decipher_only=False,
     )
     name = f"{service} authority {secrets.token_hex(4)}"
-    return _create(name, AUTHORITY_VALID_DAYS, [_AUTHORITY, usage])
+    return _create(
+        name, AUTHORITY_VALID_DAYS, [x509.BasicConstraints(ca=True, path_length=0), usage]
+    )
 
 
 def issue(authority: KeyPair, name: str, hosts: Iterable[str]) -> KeyPair:
     """Create a node's certificate for localhost and `hosts`."""
-    extensions = [
-        _host_names(hosts),
-        x509.BasicConstraints(ca=False, path_length=None),
-        x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
-    ]
-    return _create(name, VALID_DAYS, extensions, authority)
+    return _create(name, VALID_DAYS, _node_extensions(hosts), authority)
 
 
 def create_self_signed(name: str, hosts: Iterable[str], days: int = VALID_DAYS) -> KeyPair:
-    """Create a certificate for localhost and `hosts` that is its own authority."""
-    return _create(name, days, [_host_names(hosts), _AUTHORITY])
+    """Create a node's self-signed certificate for localhost and `hosts`."""
+    return _create(name, days, _node_extensions(hosts))
 
 
 def _create(
@@ -113,9 +109,18 @@ def _create(
     return KeyPair(builder.sign(signing_key, hashes.SHA256()), key)
 
 
-def _host_names(hosts: Iterable[str]) -> x509.SubjectAlternativeName:
+def _node_extensions(hosts: Iterable[str]) -> list[x509.ExtensionType]:
+    """Return the extensions that strict clients require, also of a self-signed certificate.
+
+    rustls rejects a server whose certificate is an authority, and Apple's systems one without
+    `serverAuth`. A client that trusts the certificate also trusts its key only for these hosts.
+    """
     all_hosts = dict.fromkeys(("localhost", "127.0.0.1", "::1", *hosts))
-    return x509.SubjectAlternativeName(map(_general_name, all_hosts))
+    return [
+        x509.SubjectAlternativeName(map(_general_name, all_hosts)),
+        x509.BasicConstraints(ca=False, path_length=None),
+        x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
+    ]
 
 
 def _general_name(host: str) -> x509.GeneralName:
