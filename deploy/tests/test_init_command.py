@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 from dotenv import dotenv_values
 
+from nodekit.deployment.units import Unit
 from nodekit.system.files import is_private
 from scripts.tests.manual_pages import shell_commands
 from scripts.tests.releases import MAIN_FILES
@@ -123,3 +124,32 @@ def test_existing_setup_is_not_overwritten(tmp_path):
     key = (tmp_path / "authority/ca.key").read_bytes()
     assert init("cache", tmp_path, "a").exit_code == 2
     assert (tmp_path / "authority/ca.key").read_bytes() == key
+
+
+@posix_only
+@pytest.mark.parametrize("is_installed", [False, True])
+@pytest.mark.parametrize(
+    ("real_path", "is_hidden"),
+    [("/home/ops/.pyenv/bin/python", True), ("/root/python", True), ("/opt/home/python", False)],
+)
+def test_installer_rejects_a_python_that_the_unit_cannot_see(
+    tmp_path, real_path, is_hidden, is_installed
+):
+    installer = Unit("node").format_installer().decode()
+    (tmp_path / "install.sh").write_text(installer.replace("=/opt/", f"={tmp_path}/"))
+    (tmp_path / "a.env").touch()
+    programs = tmp_path / ("node/bin" if is_installed else "bin")
+    programs.mkdir(parents=True)
+    for name in ("python", "pip"):
+        (programs / name).write_text(f"#!/bin/sh\necho {real_path}\n")
+        (programs / name).chmod(0o755)
+    result = subprocess.run(
+        ["sh", str(tmp_path / "install.sh"), str(tmp_path / "missing")],
+        env=os.environ | {"PYTHON": str(tmp_path / "bin/python")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 2  # The missing source ends the other cases.
+    assert (f"cannot run {real_path}" in result.stderr) == is_hidden
+    assert (f"delete {tmp_path}/node" in result.stderr) == (is_hidden and is_installed)
