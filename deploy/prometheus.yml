@@ -2,6 +2,8 @@
 # The ports and the certificates are those of `init`, with separate machines for each service.
 # Omit `scheme` and `tls_config` for nodes without TLS.
 # Each token file must contain a token with read permission. Omit `authorization` if the nodes need no token.
+# The default of one minute would leave the dashboard's rates empty. Grafana assumes 15 s.
+global: {scrape_interval: 15s}
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: lock-manager

@@ -70,6 +70,11 @@ def test_prometheus_scrapes_the_default_port_of_init() -> None:
     assert list(jobs.values()) == [str(DEFAULT_PORT)] * 4
 
 
+def test_prometheus_scrapes_as_often_as_grafana_assumes() -> None:
+    configuration = yaml.safe_load((ROOT / "deploy/prometheus.yml").read_text("utf-8"))
+    assert configuration["global"]["scrape_interval"] == "15s"
+
+
 def test_every_alert_has_a_severity_a_runbook_section_and_a_test() -> None:
     rules, runbook, tests = (
         (ROOT / "deploy" / name).read_text("utf-8")

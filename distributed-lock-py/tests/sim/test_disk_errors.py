@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import sqlite3
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -77,6 +78,7 @@ async def test_changing_inode_numbers_are_not_damage(service):
     assert read_metric(service, "disk_damage_found") == 0
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete an open file")
 @pytest.mark.parametrize("is_stopped", [False, True])
 @pytest.mark.parametrize("name", ["raft.sqlite3", "raft.sqlite3-wal", "commits"])
 @simulated(size=1)
