@@ -172,6 +172,8 @@ class QueueNode:
         self._memory_usage_stale = True
         """Whether records were stored since the memory usage was last measured."""
         self._lease_sharing = LeaseSharing()
+        self._takeover_turn = asyncio.Lock()
+        """Limits all takeovers together to one chunk in each iteration of the event loop."""
 
     @classmethod
     async def open(
@@ -416,7 +418,8 @@ class QueueNode:
         takeover = Takeover(acquired, state, self.store, tag, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
         for chunk in list(state.held.iter_chunks()):
-            await asyncio.sleep(0)
+            async with self._takeover_turn:
+                await asyncio.sleep(0)
             description = await takeover.describe_chunk(chunk)
             if state.sealed != epoch or not self.leads(partition):
                 return

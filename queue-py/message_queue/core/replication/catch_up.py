@@ -81,16 +81,21 @@ class CatchUp:
     def _start_fetch(self) -> Fetch:
         state, seal = self._state, self._seal
         held = SequenceSet.from_chunks(seal.summary.held)
-        missing = held.difference(state.bodies())
-        if seal.epoch == state.sealed:
-            # Skip puts that this node saw acked in the same epoch, after the summary was made.
-            for acked in state.records.find_acked(missing):
-                missing.remove_range(*acked)
-        fetch = Fetch(self._step, state, seal.epoch, missing)
+        fetch = Fetch(self._step, state, seal.epoch, held.difference(state.bodies()))
         fetch.add_source(leader_of(seal.epoch), held)
-        if missing and self._step.disk is not DiskState.EXHAUSTED:
+        self._skip_appended(fetch)
+        if self._step.disk is not DiskState.EXHAUSTED:
             fetch.request_page()
         return fetch
+
+    def _skip_appended(self, fetch: Fetch) -> None:
+        """Do not fetch the puts that appends of the seal's epoch have stored or acked.
+
+        Appends can bring this node up to date, after which the leader sends no further seal.
+        """
+        if self._seal.epoch == self._state.sealed:
+            for covered in self._state.records.context.spans():
+                fetch.remaining.remove_range(*covered)
 
     def _request_confirmations(self) -> None:
         if self._is_confirmed:
@@ -138,6 +143,7 @@ class CatchUp:
     def tick(self) -> None:
         """Resend requests for bodies and confirmers that have timed out."""
         step = self._step
+        self._skip_appended(self._fetch)
         if step.disk is not DiskState.EXHAUSTED:
             self._fetch.tick()
         if step.now_ms - self._last_request_ms >= step.config.timeout_ms:

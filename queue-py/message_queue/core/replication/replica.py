@@ -561,6 +561,7 @@ class Replica:
             self._start_election()
         if self.catch_up is not None:
             self.catch_up.tick()
+            self.install_seal()
 
     def _yields_election(self) -> bool:
         """Return whether replicas with better disks still have their head start."""

@@ -537,6 +537,18 @@ def test_later_seal_only_removes_acked_puts_from_a_catch_up() -> None:
     assert harness.sent(Pull, 0) == [Pull(PARTITION, EPOCH_A, ((EPOCH_A, 3, 4),))]
 
 
+def test_catch_up_ends_if_appends_bring_the_follower_up_to_date() -> None:
+    harness = Harness(voter_state())
+    spans = ((EPOCH_A, 1, 1),)
+    harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary(EPOCH_A, spans, spans)))
+    harness.receive(0, Copies(PARTITION, EPOCH_A, (), spans))
+    assert harness.core.find_lagging()
+    harness.receive(0, Append(PARTITION, EPOCH_A, (Put(1, b"", b"x"), Ack(2, spans))))
+    harness.advance(50)
+    assert not harness.core.find_lagging()
+    assert not harness.core.state(PARTITION).held
+
+
 def test_confirmer_with_higher_epoch_aborts_catch_up() -> None:
     harness = Harness(fresh=True)
     harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary()))
