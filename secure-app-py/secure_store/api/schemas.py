@@ -20,7 +20,6 @@ from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
-MAX_JSON_DEPTH = json_body.MAX_DEPTH
 MAX_VALUE_BYTES = 1 << 20
 MAX_ROLES = 16
 MAX_TTL_MS = 10 * 365 * 86_400_000

@@ -36,26 +36,7 @@ def find_excess(verb: Verb, child: CompiledRules, parent: CompiledRules) -> str 
     A `+` in the result stands for any segment that neither policy mentions there. To fail safe, the
     result is `*` if the comparison needs more than `MAX_STEPS` steps.
     """
-    start = ((child.root(verb),), (parent.root(verb),))
-    seen: set[tuple[_SearchState, _SearchState]] = {start}
-    stack: list[tuple[str, _SearchState, _SearchState]] = [("", *start)]
-    steps = 0
-    while stack:
-        prefix, child_state, parent_state = stack.pop()
-        for segment in _segments_to_try(child_state, parent_state):
-            steps += 1
-            if steps > MAX_STEPS:
-                return "*"
-            next_states = (_step(child_state, segment), _step(parent_state, segment))
-            if _decision(next_states[0]) and not _decision(next_states[1]):
-                return prefix + segment or "*"  # The empty key is invalid, and would be false.
-            if not next_states[0] or next_states[1][:1] == (True,) or next_states in seen:
-                continue  # Below this prefix, the child has nothing or the parent has everything.
-            if all(isinstance(item, bool) for item in (*next_states[0], *next_states[1])):
-                continue  # All longer keys get the same decisions.
-            seen.add(next_states)
-            stack.append((f"{prefix}{segment}/", *next_states))
-    return None
+    return _find_key(((child.root(verb),), (parent.root(verb),)), (True, False), if_too_long="*")
 
 
 def allow_any_key_below(policies: Iterable[CompiledRules], verb: Verb, folder: str) -> bool:
@@ -64,19 +45,36 @@ def allow_any_key_below(policies: Iterable[CompiledRules], verb: Verb, folder: s
     To fail safe, this returns False if the search needs more than `MAX_STEPS` steps.
     """
     roots: list[_SearchState] = [(policy.root(verb),) for policy in policies]
-    stack = [tuple(reduce(_step, folder.split("/"), root) for root in roots)]
-    seen, steps = set(stack), 0
-    while stack and steps < MAX_STEPS:
-        states = stack.pop()
+    start = tuple(reduce(_step, folder.split("/"), root) for root in roots)
+    return _find_key(start, (True,) * len(start), if_too_long=None) is not None
+
+
+def _find_key(
+    start: tuple[_SearchState, ...], decisions: tuple[bool, ...], *, if_too_long: str | None
+) -> str | None:
+    """Return further segments on which the searches make these decisions, or None if none exist."""
+    seen, stack, steps = {start}, [("", start)], 0
+    while stack:
+        prefix, states = stack.pop()
         for segment in _segments_to_try(*states):
-            steps += 1
+            if (steps := steps + 1) > MAX_STEPS:
+                return if_too_long
             next_states = tuple(_step(state, segment) for state in states)
-            if all(map(_decision, next_states)):
-                return True
-            if all(next_states) and next_states not in seen:
+            if tuple(map(_decision, next_states)) == decisions:
+                return prefix + segment or "+"  # The empty key is invalid, and would be false.
+            if next_states not in seen and _may_decide_below(next_states, decisions):
                 seen.add(next_states)
-                stack.append(next_states)
-    return False
+                stack.append((f"{prefix}{segment}/", next_states))
+    return None
+
+
+def _may_decide_below(states: tuple[_SearchState, ...], decisions: tuple[bool, ...]) -> bool:
+    """Return whether a longer key may get these decisions, although the current one does not."""
+    # A search that is empty denies every longer key, and one that starts with True allows them all.
+    return any(isinstance(item, TrieNode) for state in states for item in state) and all(
+        state if must_allow else state[:1] != (True,)
+        for state, must_allow in zip(states, decisions, strict=True)
+    )
 
 
 def _segments_to_try(*states: _SearchState) -> list[str]:

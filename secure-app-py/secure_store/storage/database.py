@@ -152,8 +152,6 @@ class Database(StateTables):
         Raises:
             CorruptDataError: A row was added, removed or replaced.
         """
-        # The index leads to the values in random order, and the default cache has only 2 MB.
-        self.db.execute("PRAGMA cache_size = -32768")  # In KiB.
         summary = self.read_summary()
         set_hash, rows = 0, 0
         try:
@@ -322,8 +320,7 @@ class Database(StateTables):
                 size += len(row[1])
         if rows:  # Delete them first, so that the installed rows reuse their pages.
             self.db.execute("DELETE FROM staged WHERE id <= ?", (rows[-1][0],))
-        for _, ciphertext in rows:
-            self.install_row(_decode_row(self.keyring.decrypt(b"staged", ciphertext)))
+        self.install_rows([_decode_row(self.keyring.decrypt(b"staged", row)) for _, row in rows])
         return bool(rows)
 
     def discard_partial_copy(self) -> None:

@@ -164,6 +164,8 @@ def find_unusable_data(
 
 def _read_startup_data(database: Database) -> None:
     """Read everything that a node needs in order to start, and raise if any of it is damaged."""
+    # The check reads the values in the order of their keys, and the default cache has only 2 MB.
+    database.db.execute("PRAGMA cache_size = -32768")  # In KiB.
     database.check_rows()
     database.load_state()
     database.load_tokens()

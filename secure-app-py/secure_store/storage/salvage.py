@@ -50,18 +50,17 @@ def salvage(source: Database, path: Path, *, known_state: DurableState | None = 
     write_private(path, b"")
     with closing(Database(path, source.keyring, writable=True)) as target, target.transaction():
         token_key = read(source.token_key, "the token key is unreadable, and is replaced")
-        target.install_row(SnapshotRow("token_key", "", 0, token_key or secrets.token_bytes(32)))
+        target.install_rows([SnapshotRow("token_key", "", 0, token_key or secrets.token_bytes(32))])
         loss = "the stored policies are unreadable, so the policies file applies to all roles"
         for policy in read(source.load_policies, loss) or ():
-            target.install_row(SnapshotRow("policies", policy.role, 0, encode(policy)))
+            target.install_rows([SnapshotRow("policies", policy.role, 0, encode(policy))])
         for key in sorted(set(_key_names(source, losses))):
             try:
                 rows = _read_key(source, key, losses)
             except DATABASE_ERRORS:
                 losses.append(f"the key {key!r} is unreadable")
             else:
-                for row in rows:
-                    target.install_row(row)
+                target.install_rows(rows)
         applied = read(source.applied, "the log is unreadable")
         target.drop_log(_replay_log(source, target, applied, losses) if applied else Position())
         if known_state is not None and known_state.cluster_id:

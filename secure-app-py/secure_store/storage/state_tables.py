@@ -414,22 +414,25 @@ class StateTables(Connection):
         if rows:
             self.db.execute("DELETE FROM remembered WHERE expires_ms < ?", (now_ms,))
 
-    def install_row(self, row: SnapshotRow) -> None:
-        """Insert a snapshot row into the emptied tables."""
-        match row.table:
-            case "token_key":
-                self.put_meta("token_key", row.payload)
-            case "keys":
-                state = _decode_state(row.payload)
-                self._put_keys([(row.name, state)])
-                if self.row_index is not None:
-                    self.row_index.add_key(row.name)
-                self._put_due(row.name, None, state)
-            case "vals":
-                self._put_values([(row.name, row.number, row.payload)])
-            case "tokens" | "policies":
-                self._put_named(row.table, row.name, row.payload)
-            case "remembered":
-                self.put_cached_responses({row.name: _decode_response(row.payload)})
-            case _:
-                raise CorruptDataError("a snapshot row refers to an unknown table")
+    def install_rows(self, rows: Sequence[SnapshotRow]) -> None:
+        """Insert snapshot rows into the emptied tables."""
+        states: list[tuple[str, KeyState]] = []
+        for row in rows:
+            match row.table:
+                case "vals":
+                    continue  # One statement below inserts them all, which is much faster.
+                case "keys":
+                    states.append((row.name, state := _decode_state(row.payload)))
+                    if self.row_index is not None:
+                        self.row_index.add_key(row.name)
+                    self._put_due(row.name, None, state)
+                case "token_key":
+                    self.put_meta("token_key", row.payload)
+                case "tokens" | "policies":
+                    self._put_named(row.table, row.name, row.payload)
+                case "remembered":
+                    self.put_cached_responses({row.name: _decode_response(row.payload)})
+                case _:
+                    raise CorruptDataError("a snapshot row refers to an unknown table")
+        self._put_keys(states)
+        self._put_values([(r.name, r.number, r.payload) for r in rows if r.table == "vals"])

@@ -35,7 +35,7 @@ def test_snapshot_row_loses_only_its_value(
     payload = msgspec.msgpack.encode((b"r", 200, body, 3, 50, *number_field))
     with closing(make_database(tmp_path)[0]) as database:
         with database.transaction():
-            database.install_row(SnapshotRow("remembered", SCOPE.hex(), 50, payload))
+            database.install_rows([SnapshotRow("remembered", SCOPE.hex(), 50, payload)])
         response = database.cached_response(SCOPE)
         assert response == type(response)(
             b"r", 200, msgspec.json.encode(fields), 3, 50, *number_field
