@@ -37,3 +37,22 @@ def test_transfer_switches_to_the_latest_snapshot_only_if_it_starts_over(
     take_snapshot(core, b"new")
     core.step(SnapshotReply(sender=3, to=1, term=1, index=index, next_offset=next_offset), 0)
     assert sent_chunks(core) == [expected]
+
+
+def test_chunk_is_repeated_only_after_a_probe_shows_its_loss() -> None:
+    core = make_leader(snapshot_chunk_bytes=4, check_quorum=False)
+    index = take_snapshot(core, b"111122223333")
+    reply = SnapshotReply(sender=3, to=1, term=1, index=index, next_offset=4)
+    start_ms = core.state.now_ms + 50
+    core.tick(start_ms)
+    assert sent_chunks(core) == [b""]
+    core.step(reply, start_ms)
+    assert sent_chunks(core) == [b"2222"]
+    core.step(reply, start_ms + 300)  # That probe, after the longest supported round trip.
+    assert not any(sent_chunks(core))
+    for delay_ms in range(1000, 5000, 50):  # The link is slow.
+        core.tick(start_ms + delay_ms)
+        assert sent_chunks(core) == [b""]
+    for expected in ([b"2222"], []):
+        core.step(reply, start_ms + 4950)
+        assert sent_chunks(core) == expected

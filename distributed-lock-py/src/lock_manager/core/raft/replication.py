@@ -118,7 +118,6 @@ def heartbeat(state: RaftState, leader_state: LeaderState) -> None:
     for peer, progress in leader_state.peers.items():
         send_empty(state, leader_state, peer, progress)
         if progress.state is PeerState.SNAPSHOT:
-            progress.chunk_sent = False
             snapshots.send_chunk(state, leader_state, peer, progress)
 
 
@@ -168,7 +167,7 @@ def send_entries(
         progress.indexes_at_last_send = (log.last_index, state.commit_index)
     if progress.state is not PeerState.SNAPSHOT and log.term_at(progress.next_index - 1) is None:
         progress.start_snapshot(log.snapshot)
-    if progress.state is PeerState.SNAPSHOT:
+    if progress.state is PeerState.SNAPSHOT and not progress.chunk_sent:
         snapshots.send_chunk(state, leader_state, peer, progress)
 
 

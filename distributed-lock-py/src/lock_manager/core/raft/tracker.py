@@ -48,6 +48,7 @@ class Progress:
     __slots__ = (
         "acked_round",
         "chunk_offset",
+        "chunk_probes",
         "chunk_sent",
         "disconnected",
         "disk_ms",
@@ -62,6 +63,7 @@ class Progress:
         "match_order",
         "next_index",
         "probe_sent",
+        "resend_ms",
         "sent_commit",
         "sent_round",
         "snapshot",
@@ -104,6 +106,8 @@ class Progress:
         self.snapshot: Snapshot | None = None
         self.chunk_offset = 0
         self.chunk_sent = False
+        self.chunk_probes = 0  # The unanswered empty chunks since the last chunk with data.
+        self.resend_ms = 0  # Until this time, a reply does not prove that the chunk was lost.
 
     def record_contact(self, now_ms: int) -> None:
         """Record that a reply arrived from the peer."""
