@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Annotated
 
+import msgspec
 import pytest
 
 from nodekit.http.errors import ApiError
+from nodekit.http.json_body import field_error
 from nodekit.observability.request_log import log_refusal
 from nodekit.tests.support import FakeNode, send_raw, serving, wait_until
 
@@ -66,3 +69,12 @@ def test_any_message_becomes_one_short_line(error, logged_limits):
     log_refusal(507, ApiError(507, error).to_json())
     (line,) = logged_limits()
     assert line.splitlines() == [line[:200]]
+
+
+def test_upper_bound_of_a_field_is_logged(logged_limits):
+    for body in (b'{"a":"s3cret"}', b'{"b":"s3cret"}', b'{"a":1}'):
+        with pytest.raises(msgspec.ValidationError) as raised:
+            msgspec.json.decode(body, type=dict[str, Annotated[str, msgspec.Meta(max_length=3)]])
+        log_refusal(400, field_error(raised.value).to_json())
+    (line,) = logged_limits()
+    assert line.endswith("Expected `str` of length <= 3")
