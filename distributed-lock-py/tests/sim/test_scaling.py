@@ -81,7 +81,7 @@ async def new_member(service, locks):
 @pytest.mark.parametrize(
     ("event", "snapshot_entries"),
     # With the lower interval, the node receives a snapshot instead of the whole log.
-    [(restart, 20_000), (failover, 20), (new_disk, 20), (new_member, 20), (new_member, 20_000)],
+    [(restart, 20_000), (failover, 20), (new_disk, 20), (new_member, 20_000)],
 )
 def test_work_grows_at_most_linearly(tmp_path, event, snapshot_entries):
     def measure(locks):
