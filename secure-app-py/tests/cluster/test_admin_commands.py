@@ -71,6 +71,10 @@ async def test_token_and_policy_commands(tmp_path: Path) -> None:
         assert (denied.returncode, denied.stdout) == (1, "")
         assert "Insufficient permissions" in denied.stderr
         (tmp_path / "rules.json").write_text('[{"pattern":"a/*","verbs":["read"]}]')
+        put = await run(tmp_path, "policy", "put", "user", "rules.json", *urls)
+        deleted = await run(tmp_path, "policy", "delete", "user", *urls)
+        assert "warning" not in put.stderr
+        assert "warning: the role 'user' now allows more" in deleted.stderr
         put = await run(tmp_path, "policy", "put", "reader", "rules.json", *urls)
         assert put.returncode == 0, put.stderr
         (tmp_path / "others.json").write_text('{"raeder":[]}')
