@@ -11,7 +11,7 @@ from typing import Any
 from . import forking
 from .connecting import wake
 from .messages import Request
-from .node_pool import NodePool
+from .node_pool import NodePool, Queues
 from .nodes import Node
 from .plain import PlainConnection
 from .timeouts import Timeouts
@@ -36,13 +36,16 @@ class _Pool:
         self.tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
         self.parked: dict[Exchange, _Parking] = {}
         self._now = clock
+        self._longest_queues: Queues = {}
         self._parking_timer: asyncio.TimerHandle | None = None
         self._parking_due_s = 0.0  # When `_parking_timer` should expire.
 
     def add_node(self, node: Node) -> NodePool:
         for unused in [each for each, pool in self.nodes.items() if pool.is_unused(self._now())]:
             self.nodes.pop(unused).close()
-        pool = self.nodes[node] = NodePool(node, self._now, self.spawn, self.nodes.__len__)
+        pool = self.nodes[node] = NodePool(
+            node, self._now, self.spawn, self.nodes.__len__, self._longest_queues
+        )
         return pool
 
     def watch_parked(self) -> None:

@@ -1,7 +1,7 @@
 """The client's side of a multiplexed connection. `formats/multiplexing.py` defines the format.
 
-Only small requests that may be repeated use such a connection. While any of them waits on the node,
-the client sends pings, so that it notices a dead connection and no TCP proxy closes an idle one.
+Only small requests use such a connection. While any of them waits on the node, the client sends
+pings, so that it notices a dead connection and no TCP proxy closes an idle one.
 """
 
 from __future__ import annotations
@@ -112,13 +112,15 @@ class MultiplexedConnection(asyncio.Protocol):
         """Whether any request is in flight."""
         return bool(self._exchanges)
 
-    def has_room_for(self, exchange: Exchange) -> bool:
-        """Return whether the exchange's lane is below its limit. The last number is for pings."""
-        if (count := len(self._exchanges)) >= MAX_REQUESTS_IN_FLIGHT - 1:
+    def has_room_for(self, exchange: Exchange, share: float) -> bool:
+        """Return whether the exchange's lane is below its limit, or a call below `share` of it."""
+        if (count := len(self._exchanges)) >= MAX_REQUESTS_IN_FLIGHT - 1:  # One is left for pings.
             return False
         if exchange.request.wait_s:
             return self._wait_count < MAX_WAITS_IN_FLIGHT
-        return count - self._wait_count < MAX_CALLS_IN_FLIGHT or exchange.lane in URGENT_LANES
+        return (
+            count - self._wait_count < MAX_CALLS_IN_FLIGHT * share or exchange.lane in URGENT_LANES
+        )
 
     # Sending
 

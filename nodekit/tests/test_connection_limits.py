@@ -16,6 +16,7 @@ from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Lane, Request, Safety
 from nodekit.client.settings import Settings
+from nodekit.formats.multiplexing import MAX_REQUEST_BYTES
 from nodekit.http.application import Api
 from nodekit.http.multiplexed import MultiplexedConnection
 from nodekit.http.routes import Route
@@ -27,9 +28,14 @@ pytestmark = pytest.mark.sim
 
 SERVICE = "lock_manager"
 WAIT = Request("GET", "/slow", Safety.IDEMPOTENT, wait_s=60)
-SLOW_CALL = Request("GET", "/slow", Safety.ONCE)
+SLOW_CALL = Request("POST", "/upload", Safety.ONCE, bytes(MAX_REQUEST_BYTES))  # Too large to share.
 READ = Request("GET", "/read?key=a", Safety.READ)
 RELEASE = Request("GET", "/read?key=a", Safety.IDEMPOTENT, lane=Lane.URGENT)
+
+
+@pytest.fixture(autouse=True)
+def few_connections(monkeypatch):
+    monkeypatch.setattr(node_pool, "CALL_CONNECTIONS", 64)
 
 
 def simulate(script, *, is_proxied=False):
@@ -39,9 +45,10 @@ def simulate(script, *, is_proxied=False):
         node, server = FakeNode(), HttpServer(SERVICE)
         prefix = "/lock" * is_proxied  # The client does not multiplex to such a URL.
         health = Route("GET", "/healthz", lambda request: request.respond(b"{}"), "")
+        upload = Route("POST", "/upload", node.pending.append, "", waits=True)
         routes = [
             Route(each.method, prefix + each.path, each.handler, "", waits=each.waits)
-            for each in (*node.routes(), health)
+            for each in (*node.routes(), health, upload)
         ]
         server.serve(Api(SERVICE, routes, node.counters))
         listener: Any = SimpleNamespace(getsockname=lambda: ("10.0.0.1", 80))

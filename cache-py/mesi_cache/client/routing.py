@@ -17,7 +17,7 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.vendor.nodekit.client.errors import NodeError
 from mesi_cache.vendor.nodekit.client.failover import Limits
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
-from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
+from mesi_cache.vendor.nodekit.client.messages import Lane, Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.monitor import REFRESH_INTERVAL_S
 from mesi_cache.vendor.nodekit.client.nodes import Health, Node
 
@@ -152,7 +152,8 @@ class HomeRouter:
         }
 
     async def _get(self, path: str, url: str | None) -> Response:
-        request = Request("GET", path, Safety.READ, prefer=url)
+        # In a burst, this must not wait behind the calls that lack the member list.
+        request = Request("GET", path, Safety.READ, prefer=url, lane=Lane.URGENT)
         return await self._group.send(request, _DISCOVERY_LIMITS)
 
 
