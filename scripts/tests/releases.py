@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
+from testkit import releases
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.services import LAYOUTS, TOKEN
@@ -34,49 +34,17 @@ def versions_since(first_version: str) -> list[str]:
     return list(RELEASES)[list(RELEASES).index(first_version) :]
 
 
-def extract_release(commit: str, main_file: str, root: Path) -> Path:
-    """Extract a service as of `commit` below `root`, and return the path of its main.py."""
-    # A downloaded archive has no history. In CI, a shallow clone must not hide the upgrade tests.
-    give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-    if shutil.which("git") is None:
-        give_up("git is not installed")
-    directory = main_file.partition("/")[0]
-    command = [
-        "git",
-        "-C",
-        ROOT,
-        "archive",
-        "--format=zip",
-        "-o",
-        root / "old.zip",
-        commit,
-        directory,
-    ]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    if result.returncode != 0:
-        give_up(f"the git history is not available: {result.stderr.strip()}")
-    shutil.unpack_archive(root / "old.zip", root / "released")
-    return root / "released" / main_file
+@contextmanager
+def _requiring_history() -> Iterator[None]:
+    """Skip the test without the git history. In CI, a shallow clone must not hide it."""
+    try:
+        yield
+    except releases.HistoryError as error:
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(str(error))
 
 
-def released_file(version: str, path: str) -> Path:
-    """Return a file of a release, given its path in the repository.
-
-    All tests share one copy of the file's top-level directory, and so its compiled bytecode and its
-    fork server. Compiling a service takes more CPU time than running a cluster of it.
-    """
-    release_dir = ROOT / ".run/released" / RELEASES[version]
-    directory = path.partition("/")[0]
-    if not (release_dir / directory).exists():
-        release_dir.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=release_dir) as staging_dir:
-            extracted = extract_release(RELEASES[version], directory, Path(staging_dir))
-            try:
-                extracted.rename(release_dir / directory)
-            except OSError:
-                if not (release_dir / directory).exists():  # Otherwise another worker was faster.
-                    raise
-    return release_dir / path
+extract_release = _requiring_history()(releases.extract_release)
+released_file = _requiring_history()(releases.released_file)
 
 
 def main_file_of(service: str, version: str | None = None) -> Path:

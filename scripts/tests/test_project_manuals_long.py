@@ -8,6 +8,7 @@ import pytest
 
 from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
 from scripts.tests.manual_pages import python_program, shell_lines
+from scripts.tests.sandbox import ROOT
 from testkit.cluster import until
 
 pytestmark = [
@@ -75,8 +76,10 @@ def test_http_server_benchmark(checkout):
 
 
 def test_benchmark_harness(checkout):
-    (line,) = shell_lines("docs/speed.md")
+    line, release_line = shell_lines("docs/speed.md")
     assert "Lock and release" in checkout.shell(f"{line} --seconds 0.2")
+    history = f'GIT_DIR="$(git -C "{ROOT}" rev-parse --absolute-git-dir)"'  # The copy has none.
+    assert "full queue" in checkout.shell(f"{history} {release_line} --seconds 0.2 --rounds 1")
 
 
 def test_sizing_commands(checkout):

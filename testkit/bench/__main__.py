@@ -28,11 +28,13 @@ from testkit.bench.workloads import (
     Workload,
     select_workloads,
 )
+from testkit.releases import RELEASES, HistoryError
 
 COMPARISON_S: Final = 5  # The default, and the minimum over all runs for published figures.
 PUBLISHED_RUNS: Final = 3
 SUSTAINED_S: Final = 300
 MAX_SETTLE_S: Final = 3
+COMPARABLE_RELEASES: Final = list(RELEASES)[list(RELEASES).index("0.4.0") :]
 
 
 def positive_number(text: str) -> float:
@@ -102,7 +104,13 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         metavar="MS",
         help="delay every fsync and fdatasync of every server, using strace",
     )
-    parser.add_argument("--no_peers", action="store_true", help="measure only the services")
+    baseline = parser.add_mutually_exclusive_group()
+    baseline.add_argument("--no_peers", action="store_true", help="measure only the services")
+    baseline.add_argument(
+        "--release",
+        choices=COMPARABLE_RELEASES,
+        help="compare with the nodes and the client of this release instead of the peers",
+    )
     parser.add_argument(
         "--sustained",
         type=positive_number,
@@ -128,6 +136,14 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     arguments.seconds = arguments.seconds or default_s
     groups = arguments.groups or default_groups
     arguments.workloads = [workload for group in groups for workload in group]
+    if (arguments.sustained or arguments.update) and (
+        arguments.release or any(workload.is_overload for workload in arguments.workloads)
+    ):
+        parser.error("--sustained and --update support neither --release, burst nor full-queue")
+    if arguments.release:
+        arguments.workloads = [
+            each.against_release(arguments.release) for each in arguments.workloads
+        ]
     if arguments.sustained and arguments.sustained > 1:
         parser.error(f"--sustained expects a fraction of at most 1, got {arguments.sustained:g}")
     if arguments.sustained and any(workload.blocking for workload in arguments.workloads):
@@ -212,7 +228,10 @@ def main(argv: Sequence[str] | None = None) -> None:
         )
     # Treat SIGTERM like Ctrl-C, so that the servers' data directories are deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    asyncio.run(run)
+    try:
+        asyncio.run(run)
+    except HistoryError as error:
+        sys.exit(f"--release needs a clone of the repository: {error}")
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ VALUE: Final = "x" * 256
 WARM_UP_S: Final = 1
 
 # Performs one operation, given the number of the caller.
-Call: TypeAlias = Callable[[Any], Any]
+Call: TypeAlias = Callable[..., Any]
 # Creates a client, and closes it on exit.
 Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Call]]
 
@@ -32,15 +32,16 @@ class Target:
         cluster: The servers, or None if the system runs inside the benchmark's process.
         call: Performs one operation, given the number of the caller.
         blocking: Whether the callers are threads. Otherwise they are tasks that await `call`.
-        is_remote: Whether the callers are other processes. `call` then takes a duration, runs all
-            of them for that long, and returns their samples.
+        runs_callers: Whether the target runs the callers itself, for example in other processes.
+            `call` is then a coroutine function that takes their number and the duration of a turn,
+            and returns their samples.
         reconnect: Closes the client, which must be idle, and returns `call` for a new one.
     """
 
     cluster: Cluster | None
     call: Call
     blocking: bool = False
-    is_remote: bool = False
+    runs_callers: bool = False
     reconnect: Callable[[], Awaitable[Call]] | None = None
 
 
@@ -62,17 +63,21 @@ Driver: TypeAlias = Callable[[Testbed], AbstractAsyncContextManager[Target]]
 
 @dataclass(slots=True)
 class Sample:
-    """The totals over all periods in which one target was measured."""
+    """The totals over all periods in which one target was measured.
+
+    `latencies_s` includes the calls that are counted in `failures`.
+    """
 
     latencies_s: array[float] = field(default_factory=lambda: array("d"))
     elapsed_s: float = 0
     client_cpu_s: float = 0
     server_cpu_s: float = 0
+    failures: int = 0
 
     @property
     def rate(self) -> float:
-        """Operations per second."""
-        return len(self.latencies_s) / self.elapsed_s
+        """Successful operations per second."""
+        return (len(self.latencies_s) - self.failures) / self.elapsed_s
 
 
 def percentile(values: Sequence[float], percent: int) -> float:
@@ -103,10 +108,12 @@ async def measure(target: Target, callers: int, seconds: float, sample: Sample) 
     server_start_s = read_cpu_s(target.cluster) if target.cluster else 0
     client_start_s, start_s = time.process_time(), clock()
     deadline_s = start_s + seconds
-    if target.is_remote:
-        for part in await asyncio.to_thread(call, seconds):
+    if target.runs_callers:
+        for part in await call(callers, seconds):
             sample.latencies_s += part.latencies_s
             sample.client_cpu_s += part.client_cpu_s
+            sample.server_cpu_s += part.server_cpu_s
+            sample.failures += part.failures
     elif target.blocking:
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(callers) as pool:

@@ -35,25 +35,29 @@ async def run_processes(
         for pipe in pipes:
             stack.callback(pipe.close)
 
-        def run_turn(seconds: float) -> list[Sample]:
+        async def run_turn(_: int, seconds: float) -> list[Sample]:
             for pipe in pipes:
-                pipe.send(seconds)
-            return [pipe.recv() for pipe in pipes]
+                pipe.send((1, seconds))
+            return [await asyncio.to_thread(pipe.recv) for pipe in pipes]
 
-        await asyncio.to_thread(run_turn, 0)
-        yield Target(cluster, run_turn, is_remote=True)
+        await run_turn(PROCESSES, 0)
+        yield Target(cluster, run_turn, runs_callers=True)
+
+
+async def serve_turns(pipe: Connection, target: Target) -> None:
+    """Measure a turn for each number of callers and duration that arrives, until `pipe` closes."""
+    while True:
+        try:
+            callers, seconds = await asyncio.to_thread(pipe.recv)
+        except EOFError:
+            return
+        await measure(target, callers, seconds, sample := Sample())
+        pipe.send(sample)
 
 
 def _main(pipe: Connection, connect: Connect, caller: int, blocking: bool) -> None:
     async def serve() -> None:
         async with connect() as call:
-            target = Target(None, lambda _: call(caller), blocking)
-            while True:
-                try:
-                    seconds = await asyncio.to_thread(pipe.recv)
-                except EOFError:
-                    return
-                await measure(target, 1, seconds, sample := Sample())
-                pipe.send(sample)
+            await serve_turns(pipe, Target(None, lambda _: call(caller), blocking))
 
     asyncio.run(serve())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import re
@@ -25,6 +26,7 @@ COMPARISON_COLUMNS: Final = (
     "Client CPU, µs",
     "Server CPU, µs",
 )
+OVERLOAD_COLUMNS: Final = (*COMPARISON_COLUMNS, "Failed calls")
 INTERVAL_COLUMNS: Final = (
     "Time, s",
     "Operations/s",
@@ -80,7 +82,7 @@ def format_comparison(*runs: Sequence[Sample]) -> list[str]:
         values = (statistics.median(map(figure, side)) for side in sides)
         return " / ".join(format_number(value) if value else NO_VALUE for value in values)
 
-    ratios = [run[0].rate / run[-1].rate for run in runs]
+    ratios = [run[0].rate / run[-1].rate if run[-1].rate else math.inf for run in runs]
     return [
         " / ".join(format_spread([sample.rate for sample in side]) for side in sides),
         format_spread(ratios, "{:.2f}".format) if len(sides) > 1 else NO_VALUE,
@@ -88,6 +90,15 @@ def format_comparison(*runs: Sequence[Sample]) -> list[str]:
         join(lambda sample: sample.client_cpu_s / len(sample.latencies_s) * 1e6),
         join(lambda sample: sample.server_cpu_s / len(sample.latencies_s) * 1e6),
     ]
+
+
+def format_failures(*runs: Sequence[Sample]) -> str:
+    """Return how many calls of each side have failed, summed over the runs."""
+    return " / ".join(
+        f"{sum(sample.failures for sample in side):,} of "
+        f"{sum(len(sample.latencies_s) for sample in side):,}"
+        for side in zip(*runs, strict=True)
+    )
 
 
 def format_interval(interval: Interval) -> list[str]:

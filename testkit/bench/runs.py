@@ -32,7 +32,9 @@ async def run_comparisons(
     peers: set[Peer],
 ) -> None:
     """Print one row for each workload. A workload whose peer is not in `peers` runs alone."""
-    print(f"\n{report.format_header(report.COMPARISON_COLUMNS)}", flush=True)
+    has_failures = any(workload.is_overload for workload in workloads)
+    columns = report.OVERLOAD_COLUMNS if has_failures else report.COMPARISON_COLUMNS
+    print(f"\n{report.format_header(columns)}", flush=True)
     sides = {
         workload: [workload.service, workload.baseline]
         if isinstance(workload.peer, str) or workload.peer in peers
@@ -45,6 +47,8 @@ async def run_comparisons(
             samples = [[run[driver, workload.callers] for driver in drivers] for run in results]
             baseline_title = workload.baseline_title if len(drivers) > 1 else report.NO_VALUE
             row = [workload.title, baseline_title, *report.format_comparison(*samples)]
+            if has_failures:
+                row.append(report.format_failures(*samples))
             print(report.format_row(row), flush=True)
             on_row(row)
 

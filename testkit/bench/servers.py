@@ -18,7 +18,12 @@ from testkit.cluster import Cluster, NodeView
 from testkit.fixtures.services import LAYOUTS
 from testkit.sim.loading import IMPORT_ROOTS, ROOT
 
-IMPORT_PATHS: Final = [str(ROOT / import_root) for import_root in IMPORT_ROOTS]
+# A process that measures an earlier release takes the services from the directory in this variable.
+SERVICES_VARIABLE: Final = "TESTKIT_BENCH_SERVICES"
+IMPORT_PATHS: Final = [
+    os.path.join(os.environ.get(SERVICES_VARIABLE, ROOT), import_root)
+    for import_root in IMPORT_ROOTS
+]
 HAS_PROC: Final = Path("/proc/self/stat").exists()
 SYNC_CALLS: Final = "fsync,fdatasync"
 # strace stops a new thread at every system call until the thread makes one that is traced. That
@@ -112,7 +117,7 @@ class Testbed:
 
 
 def import_service(module: str) -> Any:
-    """Import a module of a service from this repository, even if the service is installed."""
+    """Import a module of a service from `IMPORT_PATHS`, even if the service is installed."""
     sys.path[:0] = [path for path in IMPORT_PATHS if path not in sys.path]
     return import_module(module)
 

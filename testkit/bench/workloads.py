@@ -3,14 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from testkit.bench.drivers import cache, django, etcd, lock, queue, rabbitmq, redis, store, vault
+from testkit.bench.drivers import (
+    cache,
+    django,
+    etcd,
+    lock,
+    overload,
+    queue,
+    rabbitmq,
+    redis,
+    store,
+    vault,
+)
+from testkit.bench.drivers.release import Released
 from testkit.bench.load import Driver
 from testkit.bench.peers import DJANGO_REDIS, ETCD, RABBITMQ, REDIS, REPLICATED_REDIS, VAULT, Peer
 from testkit.bench.processes import PROCESSES
+
+BURST_TASKS: Final = 1000
+FULL_QUEUE_PRODUCERS: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +39,9 @@ class Workload:
         service: Performs the operation on the service.
         baseline: Performs the operation that the service is compared with.
         peer: The system that `baseline` runs, or a title if `baseline` runs the service itself.
+            With None, the service is measured alone.
         blocking: Whether the callers are threads or processes.
+        is_overload: Whether calls may fail, and are then counted.
     """
 
     name: str
@@ -32,13 +49,18 @@ class Workload:
     callers: int
     service: Driver
     baseline: Driver
-    peer: Peer | str
+    peer: Peer | str | None
     blocking: bool
+    is_overload: bool = False
 
     @property
     def baseline_title(self) -> str:
         """The name of the baseline in the table."""
-        return self.peer if isinstance(self.peer, str) else self.peer.title
+        return self.peer.title if isinstance(self.peer, Peer) else self.peer or ""
+
+    def against_release(self, version: str) -> Workload:
+        """Return this workload with an earlier release of the service as its baseline."""
+        return replace(self, baseline=Released(version, self.service), peer=f"Our {version}")
 
 
 def _define(
@@ -154,14 +176,33 @@ def _define_store_workloads() -> Iterator[Workload]:
         )
 
 
+def _define_overload_workloads() -> Iterator[Workload]:
+    def define(name: str, title: str, callers: int, driver: Driver) -> Workload:
+        return Workload(name, title, callers, driver, driver, None, False, is_overload=True)
+
+    for name, service, title in (
+        ("lock", "lock", "Lock and release"),
+        ("queue", "queue", "Produce"),
+        ("cache", "cache", "Cache `set`"),
+        ("store", "secure", "Store `set`"),
+    ):
+        driver = partial(overload.burst, service=service)
+        yield define(f"burst-{name}", f"{title}, burst of {BURST_TASKS:,}", BURST_TASKS, driver)
+    title = f"Produce, full queue, {FULL_QUEUE_PRODUCERS} clients"
+    yield define("full-queue", title, FULL_QUEUE_PRODUCERS, overload.full_queue)
+
+
 WORKLOADS: Final = (
     *_define_lock_workloads(),
     *_define_queue_workloads(),
     *_define_cache_workloads(),
     *_define_store_workloads(),
+    *_define_overload_workloads(),
 )
-# The default workloads of a comparison. The others would repeat figures of the produce rows.
-PUBLISHED: Final = tuple(each for each in WORKLOADS if not each.name.startswith("queue-spread"))
+# The default workloads of a comparison. The `queue-spread` rows would repeat other rows' figures.
+PUBLISHED: Final = tuple(
+    each for each in WORKLOADS if not (each.is_overload or each.name.startswith("queue-spread"))
+)
 # The default workloads of a sustained run. Each keeps the amount of live data constant.
 SUSTAINED_NAMES: Final = ("lock-32", "queue-cycle-16q-32", "cache-set-32", "store-set-32")
 

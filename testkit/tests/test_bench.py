@@ -4,18 +4,23 @@ import asyncio
 import subprocess
 import sys
 from array import array
+from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 
 from testkit.bench import chart, report, servers
 from testkit.bench.__main__ import main, parse_arguments, select_table
 from testkit.bench._compat import translate_arguments
+from testkit.bench.drivers.release import Released
 from testkit.bench.load import Sample, Target, compare, percentile
 from testkit.bench.page import END_MARKER, PageTable
 from testkit.bench.workloads import WORKLOADS, select_workloads
+from testkit.releases import LAST_VERSION, release_directory
 from testkit.sim.loading import ROOT
 
 linux_only = pytest.mark.skipif(not servers.HAS_PROC, reason="reads /proc")
+needs_history = pytest.mark.skipif(not (ROOT / ".git").exists(), reason="extracts a release")
 
 
 def run_harness(*arguments):
@@ -45,6 +50,47 @@ def test_sustained_run_reports_each_node_and_a_summary():
     assert len(interval[-1].split(", ")) == 3
     assert header == list(report.SUSTAINED_COLUMNS)
     assert len(summary) == len(header)
+
+
+@linux_only
+@pytest.mark.cluster
+@pytest.mark.full
+@needs_history
+def test_burst_and_full_queue_are_compared_with_a_release():
+    names = ["burst-queue", "full-queue"]
+    header, _, *rows = run_harness(f"--release={LAST_VERSION}", *names)
+    assert header == list(report.OVERLOAD_COLUMNS)
+    assert [row[:2] for row in rows] == [
+        [select_workloads(name)[0].title, f"Our {LAST_VERSION}"] for name in names
+    ]
+    assert rows[0][-1] == "0 of 3,000 / 0 of 3,000"
+
+
+@asynccontextmanager
+async def locate_client(_):
+    """Yield a target whose calls fail unless they use the cache's package of 0.4.0."""
+
+    def call(_):
+        path = Path(servers.import_service("mesi_cache").__file__)
+        assert path.is_relative_to(release_directory("0.4.0"))
+
+    yield Target(None, call, blocking=True)
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+@needs_history
+async def test_release_runs_its_own_code():
+    async with Released("0.4.0", locate_client)(servers.Testbed()) as target:
+        (sample,) = await compare([target], 2, seconds=0, rounds=1)
+    assert len(sample.latencies_s) == 2
+
+
+def test_failed_calls_are_reported_and_do_not_count_toward_the_rate():
+    samples = [Sample(array("d", [0.1] * 2000), elapsed_s=1, failures=n) for n in (500, 2000)]
+    assert report.format_comparison(samples)[1] == "inf"
+    assert samples[0].rate == 1500
+    assert report.format_failures(samples, samples) == "1,000 of 4,000 / 4,000 of 4,000"
 
 
 async def test_sides_alternate_and_each_call_is_counted():
@@ -118,6 +164,8 @@ def test_speed_page_has_a_table_for_each_published_run(flags):
         (["--sustained=70"], "a fraction of at most 1"),
         (["--sustained=0.7", "store-vault"], "only workloads with tasks"),
         (["--sustained=0.5", "--peak_rate=100"], "exactly one workload"),
+        (["--sustained=0.5", "burst"], "neither --release, burst nor full-queue"),
+        (["--release=0.4.0", "--no_peers"], "not allowed with"),
         (["--update=page.md", "--seconds=1"], "at least --seconds 5"),
     ],
 )
