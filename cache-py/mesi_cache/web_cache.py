@@ -176,7 +176,7 @@ class WebCache:
                 return False
             return True
 
-        return self._attempt_write(cache_key, write, is_delete=_has_expired(ttl))
+        return self._attempt(cache_key, write, False, is_write=True, is_delete=_has_expired(ttl))
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Write a value if the key is absent, and return whether it was written.
@@ -188,7 +188,9 @@ class WebCache:
             return not self.has(key)
         cache_key = self._to_cache_key(key)
         try:
-            return self._attempt_write(cache_key, lambda: self._add(cache_key, value, ttl))
+            return self._attempt(
+                cache_key, lambda: self._add(cache_key, value, ttl), False, is_write=True
+            )
         except ValueTooLarge as error:
             log.warning("not caching %s: %s", label_key(cache_key), error)
             return False
@@ -238,7 +240,9 @@ class WebCache:
         if _has_expired(ttl):
             return self.delete(key)
         cache_key = self._to_cache_key(key)
-        return self._attempt_write(cache_key, lambda: self.cache.touch(cache_key, _limit(ttl)))
+        return self._attempt(
+            cache_key, lambda: self.cache.touch(cache_key, _limit(ttl)), False, is_write=True
+        )
 
     def increment(self, key: str, delta: Any, ttl: float | None) -> Any:
         """Atomically add to a number. An absent key counts as 0 and is created with `ttl`."""
@@ -346,20 +350,18 @@ class WebCache:
     # --- Outages ---
 
     def _attempt(
-        self, cache_key: str | None, call: Callable[[], T], on_outage: T, *, is_delete: bool = False
+        self,
+        cache_key: str | None,
+        call: Callable[[], T],
+        on_outage: T,
+        *,
+        is_write: bool = False,
+        is_delete: bool = False,
     ) -> T:
-        """Make a call that only `ignore_exceptions` covers."""
-        if not self._ignores_all:
+        """Make a call. `is_write` marks those that `ignore_write_errors` covers."""
+        if not (self._ignores_writes if is_write else self._ignores_all):
             return call()
         return self._ignore_outage(cache_key, call, on_outage, is_delete=is_delete)
-
-    def _attempt_write(
-        self, cache_key: str, write: Callable[[], bool], *, is_delete: bool = False
-    ) -> bool:
-        """Make a call that `ignore_write_errors` covers too."""
-        if not self._ignores_writes:
-            return write()
-        return self._ignore_outage(cache_key, write, False, is_delete=is_delete)
 
     def _attempt_many(
         self,

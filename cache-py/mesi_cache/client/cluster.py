@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
-from mesi_cache.client.routing import HomeRouter
+from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import release_session, take_session
 from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
@@ -114,7 +114,11 @@ class Cluster:
             response = await self.group.send(request, limits)
         except NodeError as error:
             return self._interpret_failure(error)
-        if response.url != url or response.sent_s >= router.refresh_at_s:
+        if (
+            response.url != url
+            or response.sent_s >= router.refresh_at_s
+            or response.received_s - response.sent_s > SLOW_RESPONSE_S
+        ):
             self._record_response(url, response)
         if self._down_homes:
             self._down_homes.discard(router.home(key))
@@ -228,11 +232,10 @@ class Cluster:
             rows |= _rows_by_key(keys, result)
             if result.definite is not None:
                 break
+            keys = [key for key in keys if _may_resend(route, rows[key])]
             if any(rows[key].error == RESPONSE_FULL for key in keys):
                 deadline_s = self._now() + self._timeout_s  # The node is making progress.
-                keys = [key for key in keys if _may_resend(route, rows[key])]
                 continue
-            keys = [key for key in keys if _may_resend(route, rows[key])]
             if not keys or self._now() >= deadline_s:
                 break
             tried_urls |= {served_by, url or ""}

@@ -24,7 +24,8 @@ from mesi_cache.vendor.nodekit.client.nodes import Health, Node
 log = logging.getLogger(__name__)
 
 UNSETTLED_REFRESH_INTERVAL_S = 1.0  # Used while a member is down or has failed a request.
-AVOID_S = 1.0  # How long a home receives no requests after another node had to serve its key.
+AVOID_S = 1.0  # How long a home that may have failed receives no requests.
+SLOW_RESPONSE_S = 1.0  # A response that takes longer may have waited for a failover.
 BALANCER_ATTEMPTS = 8
 _DISCOVERY_LIMITS = Limits(timeout_s=2.0, retry_s=0.0)
 
@@ -87,11 +88,18 @@ class HomeRouter:
         return list(islice(cycle(listed), max(BALANCER_ATTEMPTS, len(listed))))
 
     def record_response(self, chosen_url: str | None, response: Response) -> None:
-        """Avoid the chosen node if another one responded, and refresh the members if due."""
+        """Avoid the nodes that may have failed, and refresh the members if due."""
+        nodes = self._group.nodes
+        nodes.preferred = nodes.find(response.url) or nodes.preferred
         if chosen_url is not None and response.url != chosen_url:
             self.avoid(chosen_url)
-            nodes = self._group.nodes
-            nodes.preferred = nodes.find(response.url) or nodes.preferred
+        # A write can wait at a healthy home for the failover of its backup. The client would then
+        # send its next write to that backup, and wait for the same failure again.
+        for node in nodes if response.received_s - response.sent_s > SLOW_RESPONSE_S else ():
+            trusted_until_s = node.last_response_s + SLOW_RESPONSE_S
+            if self._now() > max(trusted_until_s, self._avoid_until_s.get(node.url, -math.inf)):
+                self.avoid(node.url)
+                self.refresh_at_s = -math.inf
         self.refresh_if_due()
 
     def avoid(self, url: str) -> None:

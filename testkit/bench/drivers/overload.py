@@ -1,4 +1,4 @@
-"""More calls than a service can serve at once. A failed call is counted instead of raised."""
+"""Drivers whose calls have to wait for each other. A failed call is counted, not raised."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def _record(call: Awaitable[object], sample: Sample) -> None:
 
 @asynccontextmanager
 async def burst(testbed: Testbed, *, service: str) -> AsyncIterator[Target]:
-    """Start all tasks at once on a new client. A turn is one burst, however long that takes."""
+    """Start all tasks together on a new client. A turn is one burst, however long that takes."""
 
     async def run_turn(tasks: int, _: float) -> list[Sample]:
         async def run_task(task: int) -> None:
