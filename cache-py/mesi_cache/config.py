@@ -120,7 +120,7 @@ class Config(settings.NodeConfig):
     store_bytes: int | None = setting(
         positive_int,
         "Maximum total size of the keys and values that this node stores, including backups. "
-        "Beyond it, the least recently used values are deleted.",
+        "Beyond it, or if the disk is nearly full, the least recently used values are deleted.",
         default=None,
         default_text="no limit",
     )

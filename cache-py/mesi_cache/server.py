@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Sequence
 
 from mesi_cache import config
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, open_member
+from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.vendor.nodekit.config.reloading import accept_reload_signal
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.observability.health_log import HealthLog
@@ -37,6 +39,7 @@ def run(argv: Sequence[str]) -> int:
     )
     config.warn(node_config)
     max_connections = process.raise_descriptor_limit()
+    SqliteFile.is_exclusive = sys.platform != "win32"  # Windows lacks that VFS.
     resources = open_member(node_config)
     try:
         with asyncio.Runner(loop_factory=process.loop_factory()) as runner:

@@ -27,6 +27,7 @@ from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
+from mesi_cache.vendor.nodekit.observability.request_log import log_limit
 
 MAX_CALLS = 20_000  # Client requests in flight.
 IDEMPOTENT_WRITE_TIMEOUT_S = 4.5
@@ -34,7 +35,6 @@ IDEMPOTENT_WRITE_TIMEOUT_S = 4.5
 CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
 CLAIM_TTL_MS = 3_600_000  # Idempotency keys are retained for one hour.
 HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
-_TOO_MANY_KEYS = Unavailable(True, "The key's home has too many Idempotency-Keys")
 
 # A key, its operation (None for a read), and the operation's idempotency key and write ID.
 _Call = tuple[str, Operation | None, IdempotencyKey | None, WriteId | None]
@@ -159,7 +159,7 @@ class ClientCalls:
         elif response.outcome.value != claim.value:
             return WriteResult(REUSED)
         (response,) = await self._submit_many([(key, operation, idempotency_key, None)])
-        return _TOO_MANY_KEYS if response == WriteResult(FULL) else response
+        return _refuse_for_idempotency_keys() if response == WriteResult(FULL) else response
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
         """Read several keys, with one round trip to each home."""
@@ -205,7 +205,9 @@ class ClientCalls:
             ]
         )
         return [
-            _TOO_MANY_KEYS if response == WriteResult(FULL) else _as_write_response(response)
+            _refuse_for_idempotency_keys()
+            if response == WriteResult(FULL)
+            else _as_write_response(response)
             for response in responses
         ]
 
@@ -250,6 +252,7 @@ class ClientCalls:
         if self._executor.is_stopping:
             return STOPPING
         if len(self._executor.calls) + new_calls > MAX_CALLS:
+            log_limit(f"refused a request: {MAX_CALLS} operations are already in flight")
             return "Too many requests in flight"
         return self._non_member_reason() or self.conflicts.describe()
 
@@ -275,6 +278,11 @@ def _as_read_response(response: Response) -> Found | Missing | Unavailable:
     if isinstance(response, WriteResult):
         raise TypeError("received a write result for a read")
     return response
+
+
+def _refuse_for_idempotency_keys() -> Unavailable:
+    log_limit("refused a request: the key's home has too many idempotency keys")
+    return Unavailable(True, "The key's home has too many Idempotency-Keys")
 
 
 def _as_write_response(response: Response) -> WriteResult | Unavailable:

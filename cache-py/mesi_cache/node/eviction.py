@@ -1,5 +1,7 @@
 """Eviction of stored values, which keeps a node's main memory within `--store_bytes`.
 
+The limit is lower while the disk is nearly full (see `StoreUsage.disk_limit_bytes`).
+
 An eviction is an ordinary delete. It therefore invalidates the key's cached copies, reaches the
 key's backup, and keeps the key's version, so that no reader can see the value again afterward.
 
@@ -79,7 +81,8 @@ class Evictor:
         since_ms, count = self._failover.degraded_since_ms, len(self._machine.placement.members)
         is_in_grace = since_ms is not None and now_ms() < since_ms + RESTART_GRACE_MS
         if is_in_grace and self._machine.replication.view.has_backups:
-            return usage.total_bytes - usage.limit_bytes * count / (count - 1)
+            raised_bytes = usage.limit_bytes * count / (count - 1)
+            return usage.total_bytes - min(raised_bytes, usage.disk_limit_bytes)
         return usage.excess_bytes
 
     async def _remove_expired(self, usage: StoreUsage) -> bool:
@@ -111,7 +114,8 @@ class Evictor:
     def _choose_victims(self, usage: StoreUsage, excess_bytes: float) -> list[str]:
         """Return the keys that the next round deletes."""
         machine = self._machine
-        needed_bytes = excess_bytes * ROUND_SHARE + HEADROOM * usage.limit_bytes
+        limit_bytes = usage.total_bytes - usage.excess_bytes
+        needed_bytes = excess_bytes * ROUND_SHARE + HEADROOM * limit_bytes
         candidates = dict(usage.least_recently_used(MAX_CANDIDATES))
         if oversized := [key for key, size in candidates.items() if size > usage.limit_bytes]:
             return oversized

@@ -154,7 +154,7 @@ class Member:
                 memory = await asyncio.to_thread(resources.open_memory)
         if len(memory.members_file.members.names) > 1:
             await memory.epoch_file.wait_for_clock()
-        await resources.lifecycle.start(memory.position, resources.data_dir.has_moved)
+        await resources.lifecycle.start(memory.position, resources.data_dir.is_lock_lost)
         self.node = self._start_node(memory)
         await self._listen()
         log.info(

@@ -61,6 +61,7 @@ REQUEST_TIMEOUT_S = 4.0
 AGREEMENT_TIMEOUT_S = 3.0  # Long enough for a failover, and shorter than the request.
 AGREED_SWITCH_TIMEOUT_S = 0.5  # How long a response waits for the switch to an agreed list.
 JOIN_RETRY_S = 0.5
+MAX_QUOTED_CHARS = 1_000  # Of a rejection, which can include a remedy.
 POLL_INTERVAL_S = 0.05  # While waiting for a connection.
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
@@ -454,6 +455,8 @@ class MembershipChanges:
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
     ) -> MembershipResult:
         """Handle a join or leave request, forwarding it to the coordinator if necessary."""
+        if kind == "join" and (reason := self._conflicts.describe()):
+            return 503, {"error": "Unavailable", "definite": True, "reason": reason}
         members = self._machine.membership.members
         coordinator = members.coordinator_without(*(self._resolve_all(url) if lost else ()))
         if coordinator == self._me:
@@ -649,6 +652,7 @@ class MembershipChanges:
 
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
+        failures: dict[str, str] = {}  # The latest one at each URL.
         while not self._cluster:
             async with self._session() as session:
                 for url in self._config.join:
@@ -657,13 +661,14 @@ class MembershipChanges:
                         body = {"addr": self._config.url}
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
                             text = await response.text(errors="replace")
-                            failure = f"{response.status} {text[:300]}"
+                            failure = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
                     except _REQUEST_ERRORS as e:
                         failure = str(e) or type(e).__name__
-                    if failure != self._join_failure:
-                        self._join_failure = failure
+                    self._join_failure = failure
+                    if failure != failures.get(url):
+                        failures[url] = failure
                         log.warning("cannot join through %s yet: %s", url, failure)
             await asyncio.sleep(JOIN_RETRY_S)
 

@@ -146,7 +146,7 @@ class NodeDriver(ClientCalls):
         machine, memory, executor = self.machine, self._memory, self._executor
         self._peers = peers
         self._failover = Failover(machine, memory, executor, peers)
-        self._lifecycle = resources.lifecycle
+        self._lifecycle, self._data_dir = resources.lifecycle, resources.data_dir
         self._guard = DirectoryGuard(
             self._lifecycle, resources.proof, machine, memory, executor, peers, self.conflicts
         )
@@ -300,7 +300,7 @@ class NodeDriver(ClientCalls):
             now_ms(), self._started_ms, self._require_peers().stopped
         )
         if backups_reason:
-            return backups_reason
+            return ". ".join((backups_reason, *self._require_peers().describe_failures()))
         directory, lender = self.machine.directory, self.machine.lender
         left_ms = max(directory.grants_from_ms, lender.earlier_leases_until_ms) - now_ms()
         if left_ms > 0:
@@ -398,6 +398,11 @@ class NodeDriver(ClientCalls):
         The node first lets its backups take over, while it still serves. It then rejects new
         requests, finishes those in flight, evicts its lines and saves all logged writes.
         """
+        try:  # After a handover, the others would repair the next start from their own lost files.
+            await self._memory.verify_files(self._data_dir)
+        except OSError as e:
+            log.error("%s", e)
+            self._executor.halt()
         await self.near_sessions.stop()
         if not self._executor.is_stopping:
             await self._failover.hand_over()

@@ -10,16 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import LogEntry
 from mesi_cache.core.replication.state import LossKind
-from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.file_store import FileStore, SqliteStore
 from mesi_cache.storage.database.free_space import MIN_FREE_BYTES
 from mesi_cache.storage.directory.data_dir import LockedDirectory
@@ -32,14 +29,9 @@ from mesi_cache.storage.directory.members_file import (
     membership_file,
     own_name,
 )
-from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.storage.directory.replication_file import ReplicationFile
 from mesi_cache.storage.executor import ExitSafeExecutor
-from mesi_cache.storage.integrity.damage import (
-    database_files,
-    describe_remedy,
-    set_database_aside,
-)
+from mesi_cache.storage.integrity.damage import describe_remedy, set_database_aside
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
@@ -55,7 +47,6 @@ from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
-from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +88,7 @@ class MainMemory:
         self.clock = ClusterClock(
             clock_record, has_data=clock_record is None and not self.epoch_file.is_new
         )
-        startup_reserve = self._startup_reserve = DiskReserve.for_startup(directory)
+        startup_reserve = DiskReserve.for_startup(directory)
         startup_reserve.release()
         stored_members = membership_file(directory)
         membership = stored_members.read()
@@ -264,6 +255,9 @@ class MainMemory:
     def warnings(self) -> Sequence[str]:
         """Descriptions of conditions that reduce durability or block writes."""
         full = [f"{DISK_FULL}: this home is rejecting writes"] if self.log.is_full else []
+        usage = self.unsaved.usage
+        if usage is not None and usage.is_limited_by_disk:
+            full.append("the disk is nearly full: values are evicted below --store_bytes")
         return [*full, *self.store.warnings]
 
     @property
@@ -271,8 +265,6 @@ class MainMemory:
         """The reason why new writes must be rejected, or "" if they can be accepted."""
         if self.log.is_full:
             return f"{DISK_FULL} at the key's home"
-        if self._file_store is not None and self._file_store.is_file_lost:
-            return self._file_store.damage
         unsaved, pending_count = self.unsaved, self.store.pending_count
         # This runs for every step, so it avoids the call of `unsaved.count`.
         if len(unsaved.records) + len(unsaved.idempotency_rows) + pending_count < MAX_UNSAVED_KEYS:
@@ -286,41 +278,6 @@ class MainMemory:
     def damage(self) -> str:
         """The damage that has been found in the database since it was opened, or ""."""
         return self.store.damage if isinstance(self.store, FileStore) else ""
-
-    @property
-    def is_database_lost(self) -> bool:
-        """Whether the open database has been deleted or replaced."""
-        return self._file_store is not None and self._file_store.is_file_lost
-
-    async def rewrite_database(self) -> None:
-        """Create a lost database again from the open file, or raise `StoreUnavailableError`."""
-        store, damage = self._file_store, self.damage
-        if store is None:
-            raise TypeError("only a store with a file can be lost")
-        path = store.file.path
-        copy = path.with_name(f"{path.name}.new")
-
-        def write_copy() -> None:
-            try:
-                files.unlink(copy, missing_ok=True)
-                store.file.copy_to(copy)
-                database_check.verify_contents(copy)
-                database_check.verify_current(copy)
-            except (OSError, *database_check.DATABASE_ERRORS) as e:
-                files.try_unlink(copy)
-                raise StoreUnavailableError(f"cannot write {copy}: {e}") from e
-
-        def exchange() -> None:
-            if any(map(os.path.lexists, database_files(path))):
-                set_database_aside(self.directory, path)
-            files.replace(copy, path)
-            files.sync_directory(path.parent)
-            give_files_to_owner(self.directory)
-
-        async with self.checkpoints.paused():
-            await store.replace_file(exchange, write_copy)
-        self.repairs[path.name] = f"{damage}. It has been rewritten from the open file"
-        log.warning("%s", self.repairs[path.name])
 
     async def replace_database(self) -> None:
         """Set the damaged database aside, and continue with an empty one and an empty log."""
@@ -347,41 +304,19 @@ class MainMemory:
             if report := await loop.run_in_executor(self._writer, file.repair):
                 self.repairs[file.path.name] = report
 
-    async def restore_files(self, directory: LockedDirectory) -> None:
-        """Create the deleted files again, except for the database.
+    async def verify_files(self, directory: LockedDirectory) -> None:
+        """Raise `LostFileError` if a file that a restart needs was deleted, replaced or moved."""
 
-        Raises:
-            ConfigError: The directory has moved, or another node has taken it over.
-            OSError: A file cannot be written.
-        """
-        loop = asyncio.get_running_loop()
-        lost = await loop.run_in_executor(self._reader, self._find_lost_files, directory)
-        if not lost:
-            return
-        await loop.run_in_executor(self._writer, directory.restore_lock)
-        await self.repair_small_files()
-        await loop.run_in_executor(self._writer, self._restore_other_files, directory)
-        names = ", ".join(path.name for path in lost)
-        report = f"Files in {self.directory} were deleted or replaced, and are restored: {names}"
-        self.repairs[self.directory.name] = report
-        log.warning("%s", report)
+        def verify() -> None:
+            directory.verify_lock()
+            for file in (self.epoch_file.file, self.members_file.file, self.replication_file.file):
+                file.verify_exists()
+            if self._write_log is not None:
+                self._write_log.verify_files()
 
-    def _find_lost_files(self, directory: LockedDirectory) -> list[Path]:
-        lost = [*directory.lost_files(), *self._startup_reserve.lost_files()]
-        for file in (self.epoch_file.file, self.members_file.file, self.replication_file.file):
-            lost += [path for path in file.paths if not path.exists()]
-        if write_log := self._write_log:
-            for part in (write_log, write_log.progress, write_log.reserve):
-                lost += part.lost_files()
-        return lost
-
-    def _restore_other_files(self, directory: LockedDirectory) -> None:
-        if self._write_log is not None:  # The next checkpoint replaces a lost segment.
-            self._write_log.progress.restore()
-            self._write_log.reserve.restore()
-        self._startup_reserve.restore()
-        directory.restore_identity()
-        give_files_to_owner(self.directory)
+        await asyncio.get_running_loop().run_in_executor(self._reader, verify)
+        if self._file_store is not None:
+            await self._file_store.verify_files()
 
     # --- Shutdown ---
 

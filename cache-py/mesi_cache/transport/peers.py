@@ -8,6 +8,7 @@ in `--peers`.
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -36,7 +37,8 @@ REJECT_CLOCK_BEHIND = (
 )
 PROTOCOL_VERSIONS = (6, 6)  # The oldest and the newest supported version of the peer protocol.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord)  # They have their own metric.
-_TIMED_OUT = "timed out"  # The reason that `PeerLinks` reports for a peer that stays silent.
+# The reasons that `PeerLinks` reports for a peer without a process, or without a DNS entry yet.
+_NOT_RUNNING = re.compile(r"connection refused|the DNS lookup of \S+ failed")
 
 PeerLink = Link[str, "PeerHello", WireMessage]
 
@@ -207,8 +209,16 @@ class Peers:
 
     @property
     def stopped(self) -> list[str]:
-        """The members to which a connection fails with an error, as opposed to timing out."""
-        return [name for name, reason in self._unreachable.items() if reason != _TIMED_OUT]
+        """The members that refuse connections, or whose names are unknown."""
+        return [name for name, reason in self._unreachable.items() if _NOT_RUNNING.match(reason)]
+
+    def describe_failures(self) -> list[str]:
+        """Describe each failure to connect to a member that may be running."""
+        return [
+            f"No link to {self.addresses.get(name, name)}: {reason}"
+            for name, reason in sorted(self._unreachable.items())
+            if not _NOT_RUNNING.match(reason)
+        ]
 
     @property
     def has_tried_all(self) -> bool:

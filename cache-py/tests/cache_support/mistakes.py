@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Collection, Set
 from pathlib import Path
 from typing import ClassVar
@@ -52,6 +53,7 @@ class CacheAdapter(Adapter):
         flags = ["--copies=1"] * (layout.copies == 1)
         cluster.create(layout.size, *flags, *["--require_prepared_dir"] * scenario.is_prepared)
         cluster.expects_refusals = True
+        cluster.expected_errors = ("was deleted or replaced", "halted after a fatal error")
         super().__init__(scenario, list(cluster.members))
         self.cluster = cluster
 
@@ -110,7 +112,9 @@ class CacheAdapter(Adapter):
 
     async def accept_data_loss(self) -> None:
         reasons = {host: await self.find_unready_reason(host) for host in self.machines}
-        hosts = [host for host, reason in reasons.items() if "--accept_data_loss" in str(reason)]
+        # A node that has intact data and only waits for the others names no problem of its own.
+        remedy = re.compile(r"--accept_data_loss|\. Several members lack")
+        hosts = [host for host, reason in reasons.items() if remedy.search(str(reason))]
         await self.cluster.stop(*hosts)
         for host in hosts:
             result = run_doctor(host, "--accept_data_loss")
@@ -128,7 +132,7 @@ class CacheAdapter(Adapter):
         cluster, hosts = self.cluster, [self.machines[node] for node in nodes]
         if name == "failed join":
             await self._fail_join()
-        elif name == "wrong store path" or self.layout.size > 1:  # A single node may use memory.
+        else:
             store = "sqlite:{data_dir}/other.db" if name == "wrong store path" else "memory"
             await cluster.stop(*hosts)
             cluster.host_flags |= {host: [f"--store={store}"] for host in hosts}

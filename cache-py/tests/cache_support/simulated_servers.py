@@ -63,6 +63,7 @@ class Servers:
         host_flags: Additional flags for single nodes, which override `flags`. They may contain
             the placeholder `{data_dir}`.
         expects_errors: Whether logged errors and exit statuses are left for the test to check.
+        expected_errors: Parts of the only errors with which a node may halt otherwise.
         errors: The errors that the nodes have logged.
         expects_refusals: Whether a node may refuse to start.
         refusals: The messages with which nodes have refused to start.
@@ -76,6 +77,7 @@ class Servers:
         self.flags: list[str] = []
         self.host_flags: dict[Host, list[str]] = {}
         self.expects_errors = False
+        self.expected_errors: tuple[str, ...] = ()
         self.errors: list[str] = []
         self.expects_refusals = False
         self.refusals: list[str] = []
@@ -88,6 +90,10 @@ class Servers:
         """Configure the initial members without starting them."""
         self.flags += flags
         self.members = [self._new_host() for _ in range(size)]
+        self.list_members_as_peers()
+
+    def list_members_as_peers(self) -> None:
+        """Start each member with all members in `--peers` from now on."""
         peers = f"--peers={','.join(map(self.url, self.members))}"
         self._member_flags = dict.fromkeys(self.members, peers)
 
@@ -171,7 +177,8 @@ class Servers:
             raise
         if not status:
             resources.close()  # SQLite then moves its WAL into the database.
-        assert not status or self.expects_errors, f"{host.name} has exited with status {status}"
+        is_expected = self.expects_errors or (status == 1 and self.expected_errors)
+        assert not status or is_expected, f"{host.name} has exited with status {status}"
         return status
 
     # --- Requests ---
@@ -273,7 +280,7 @@ class _LogMonitor(logging.Handler):
         cluster, text = self._cluster, self.format(record)
         if record.levelno >= logging.ERROR:
             cluster.errors.append(text)
-            if not cluster.expects_errors:
+            if not (cluster.expects_errors or any(map(text.__contains__, cluster.expected_errors))):
                 cluster.loop.failures.append({"exception": AssertionError(text)})
         cluster.loop.coverage.update(name for part, name in WARNING_EVENTS.items() if part in text)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -230,3 +231,17 @@ async def test_offloaded_parsing_gives_same_results(cluster: Cluster) -> None:
         assert (await expect_ok(await b.get("/read?key=parts"))).json["value"] == item["value"]
         invalid = b'{"key": "parts", "value": [%s%s]}' % (b"0," * 5_000, b"9" * 5_000)
         assert (await a.request("POST", "/write", body=invalid)).status == 400
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="SQLite has no such mode on Windows")
+async def test_node_maps_no_file(tmp_path: Path) -> None:
+    """On a full copy-on-write volume, a change of a mapped page would kill it with SIGBUS."""
+    async with Cluster(argv(LONG_LEASE), 1, root=tmp_path / "a b?c#d%20") as cluster:
+        for version in (1, 2):
+            async with cluster.client(0) as client:
+                reply = await expect_ok(await client.post("/write", {"key": "a", "value": 1}))
+            assert reply.json["version"] == version
+            paths = tmp_path.rglob("*.db*")  # noqa: ASYNC240 - a small directory
+            assert {path.name for path in paths} == {"memory.db", "memory.db-wal"}
+            cluster.kill(0)
+            await cluster.start_all()

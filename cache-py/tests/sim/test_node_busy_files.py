@@ -16,7 +16,9 @@ pytestmark = pytest.mark.sim
 def test_busy_segments_are_deleted_later_and_never_replayed(tmp_path, monkeypatch):
     def refuse(path, missing_ok=False):
         if path.exists() or not missing_ok:
-            raise PermissionError(errno.EACCES, "used by another process", str(path))
+            error = PermissionError(errno.EACCES, "used by another process", str(path))
+            error.winerror = 32  # ERROR_SHARING_VIOLATION
+            raise error
 
     async def script(cluster):
         hosts, data = await cluster.start(3), Dataset(cluster)

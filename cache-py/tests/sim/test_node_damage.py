@@ -448,7 +448,9 @@ def test_directory_that_was_moved_under_a_running_node_is_outdated(
         # A move to another file system copies the files and then deletes them.
         copy = shutil.copytree(victim.directory, tmp_path / "moved")
         shutil.rmtree(victim.directory)
+        cluster.expects_errors = True
         await asyncio.sleep(3)
+        victim.start()
         await cluster.until_healthy()
         await data.write()
         await asyncio.sleep(1.5)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache import CacheUnavailable
+from mesi_cache.core import machine
+from mesi_cache.node import client_calls
 
 pytestmark = pytest.mark.sim
 
@@ -126,3 +129,22 @@ def test_client_waits_for_a_frozen_home_only_once(tmp_path: Path) -> None:
             assert await cache.get(key) == 1
 
     simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("limit", ["operations", "idempotency keys"])
+def test_refusal_by_a_limit_is_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    log_limit = Mock()
+    monkeypatch.setattr(client_calls, "log_limit", log_limit)
+    monkeypatch.setattr(machine, "MAX_ENTRIES", 0)
+
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1)
+        if limit == "operations":
+            monkeypatch.setattr(client_calls, "MAX_CALLS", 0)
+        headers = {"Idempotency-Key": "once"}
+        assert (await cluster.request(host, "/incr", {"key": "a"}, **headers))[0] == 503
+
+    simulate(tmp_path, script)
+    assert limit in log_limit.call_args.args[0]

@@ -8,17 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.disk_faults import KEYS, Dataset, readiness
+from cache_support.disk_faults import KEYS, Dataset
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from cache_support.simulated_workers import Workers, nodes, until
+from mesi_cache.storage.integrity import file_watch
 from mesi_cache.storage.log.log_reader import segment_path
+from testkit.sim.streams import StreamLoop
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
-
-RESTORED_FILES = {
-    *("lock", "identity.json", "progress.bin", "reserve.bin", "reserve-start.bin", "memory.db"),
-    *("members.json", "replication.json", "started.json", "members.mirror.json"),
-}
 
 
 def delete_files(host: Host, pattern: str = "*") -> None:
@@ -33,6 +31,7 @@ def test_restart_right_after_the_directory_was_emptied(
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3), Dataset(cluster)
         victim, stopped = hosts[2], hosts if how.endswith("all") else hosts[2:]
+        cluster.expects_errors = True
         await data.write()
         delete_files(victim)
         segment_path(victim.directory, 99).touch()  # As a checkpoint does.
@@ -64,24 +63,61 @@ def test_emptied_node_without_backups_refuses(tmp_path: Path, size: int) -> None
 
 
 @pytest.mark.parametrize("keeps_directory", [True, False])
-def test_running_node_restores_its_directory(tmp_path: Path, keeps_directory: bool) -> None:
+def test_emptied_node_exits_and_is_repaired_at_its_next_start(
+    tmp_path: Path, keeps_directory: bool
+) -> None:
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3), Dataset(cluster)
+        cluster.expects_errors = True
         await data.write()
         shutil.rmtree(hosts[2].directory)
         if keeps_directory:
             hosts[2].directory.mkdir()
-        await asyncio.sleep(1)
-        assert "memory.db is damaged" in await readiness(cluster, hosts[2])
-        await cluster.until_healthy()
-        assert {path.name for path in hosts[2].directory.iterdir()} >= RESTORED_FILES
+        await asyncio.sleep(0.6)
+        assert hosts[2].exit_codes == [1]
+        assert "was deleted" in cluster.errors[0]
         await data.write(KEYS[12:])
+        hosts[2].start()
+        await cluster.until_healthy()
+        await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.2, 0.45, 2])
+@pytest.mark.parametrize("size", [1, 3])
+def test_cache_that_was_emptied_while_it_ran_starts_empty(
+    tmp_path: Path, size: int, pause_s: float
+) -> None:
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(size), Dataset(cluster)
+        cluster.expects_errors = True
+        await data.write()
         for host in hosts:
-            host.kill()
+            delete_files(host)
+        await asyncio.sleep(pause_s)
+        await cluster.stop(*hosts)
         cluster.start_all()
         await cluster.until_healthy()
-        assert "damaged" not in await readiness(cluster, hosts[2])
-        await data.check_without(hosts[0])
+        data.values.clear()
+        await data.check()
+
+    simulate(tmp_path, script)
+
+
+def test_node_creates_no_remnant_before_it_notices_the_deletion(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(file_watch, "WATCH_INTERVAL_S", 40)
+
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        cluster.expects_errors = True
+        delete_files(hosts[0])
+        await data.write()  # A checkpoint needs a new segment.
+        hosts[1].kill()  # A failover needs a vote.
+        await asyncio.sleep(35)  # The scan repairs small files.
+        assert {path.name for path in hosts[0].directory.iterdir()} <= {"clock.json"}
 
     simulate(tmp_path, script)
 
@@ -110,38 +146,44 @@ def test_node_stops_if_its_directory_is_moved_away(tmp_path: Path) -> None:
     simulate(tmp_path, script)
 
 
-def test_idle_node_replaces_a_deleted_log_segment(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "pattern", ["memory.db", "*-wal", "log-*.bin", "progress.bin", "lock", "members*.json"]
+)
+def test_node_exits_if_one_file_vanishes(tmp_path: Path, pattern: str) -> None:
     async def script(cluster: Servers) -> None:
-        (host,), data = await cluster.start(1), Dataset(cluster)
-        delete_files(host, "log-*.bin")
-        await asyncio.sleep(1)
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        cluster.expects_errors = True
         await data.write()
-        host.kill()
-        host.start()
+        delete_files(hosts[0], pattern)
+        await asyncio.sleep(0.6)
+        assert hosts[0].exit_codes == [1]
+        assert not [*hosts[0].directory.glob(pattern)]
+        hosts[0].start()
         await cluster.until_healthy()
-        await data.check()
+        await data.check_without(hosts[1])
 
     simulate(tmp_path, script)
 
 
-@pytest.mark.parametrize(("size", "pattern"), [(1, "memory.db"), (1, "*-wal"), (3, "*")])
-def test_deleted_databases_are_rewritten_if_no_member_can_take_over(
-    tmp_path: Path, size: int, pattern: str
+@pytest.mark.parametrize("pause_s", [0, 0.3, 3])
+def test_embedded_nodes_restart_one_by_one_after_their_files_have_vanished(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float
 ) -> None:
-    async def script(cluster: Servers) -> None:
-        hosts, data = await cluster.start(size), Dataset(cluster)
-        await data.write()
-        await asyncio.sleep(1.5)
-        for host in hosts:
-            delete_files(host, pattern)
-        await asyncio.sleep(1)
-        await cluster.until_healthy()
-        assert all((host.directory / "memory.db").exists() for host in hosts)
-        await data.write(KEYS[12:])
-        for host in hosts:
-            host.kill()
-        cluster.start_all()
-        await cluster.until_healthy()
-        await data.check()
+    workers, root = Workers(monkeypatch), tmp_path / "data"
 
-    simulate(tmp_path, script)
+    async def main(_: StreamLoop) -> None:
+        running = [await workers.start(cache) for cache in nodes(3, root)]
+        await until(lambda: all(each.cache.status()["ready"] for each in running), "ready")
+        await running[0].call(running[0].cache.set("old", 1))
+        await asyncio.sleep(2)
+        shutil.rmtree(root)
+        await asyncio.sleep(pause_s)
+        for worker in running:
+            await worker.call(worker.cache.stop())
+            await worker.call(worker.cache.start())
+            await asyncio.sleep(pause_s)
+        await until(lambda: all(each.cache.status()["ready"] for each in running), "ready again")
+        await running[0].call(running[0].cache.set_many(dict.fromkeys(KEYS, 2)))
+        assert await running[1].call(running[1].cache.get("old")) is None
+
+    workers.run(main, seed=0)

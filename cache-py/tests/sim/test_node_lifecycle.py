@@ -89,6 +89,25 @@ def test_empty_node_forms_no_cluster_beside_an_outdated_peer(
     simulate(tmp_path, script)
 
 
+def test_node_that_its_peers_reject_is_not_ready(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        cluster.create(3)
+        stranger, *others = cluster.members
+        (tmp_path / "secret").write_text("another secret" * 4)
+        (tmp_path / "secret").chmod(0o600)
+        cluster.host_flags[stranger] = [f"--cluster_secret_file={tmp_path / 'secret'}"]
+        stranger.start()
+        await cluster.until_ready(stranger)  # The others refuse connections.
+        for host in others:
+            host.start()
+        await asyncio.sleep(3)
+        status, body = await cluster.request(stranger, "/readyz")
+        assert status == 503
+        assert "secret" in body["reason"]
+
+    simulate(tmp_path, script)
+
+
 def read_files(host: Host) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in host.directory.iterdir()}
 

@@ -164,3 +164,39 @@ def test_lowering_the_limit_does_not_empty_a_cluster_with_backups(tmp_path: Path
         assert len(await present_keys(cluster, hosts[0], keys)) > 20  # About 135 values fit.
 
     simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_nearly_full_disk_evicts_instead_of_rejecting_writes(tmp_path: Path, size: int) -> None:
+    """Each value takes a page of 4 KiB, so the values would fill the disk below the limit."""
+    value, keys = "x" * 1_100, [f"key{number}" for number in range(2_400)]
+
+    async def script(cluster: Servers) -> None:
+        cluster.create(size, "--store_bytes=3000000", "--capacity=10")
+        for host in cluster.members:
+            host.capacity_bytes = 8 << 20
+        cluster.start_all()
+        await cluster.until_healthy()
+        async with cluster.client() as cache:
+            for start in range(0, len(keys), 100):
+                await cache.set_many(dict.fromkeys(keys[start : start + 100], value))
+                await asyncio.sleep(0.5)
+        present = await present_keys(cluster, host, keys[::10])
+        assert keys[0] not in present
+        assert present[-30:] == keys[::10][-30:]
+        assert "nearly full" in str(await cluster.get(host, "/readyz"))
+
+    simulate(tmp_path, script)
+
+
+def test_single_node_refuses_memory_as_its_store_while_sqlite_has_keys(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        (host,), cluster.expects_refusals = await cluster.start(1), True
+        await cluster.request(host, "/write", {"key": "a", "value": 1})
+        await cluster.stop(host)
+        cluster.flags.append("--store=memory")
+        host.start()
+        await asyncio.sleep(1)
+        assert "not in memory" in cluster.refusals[0]
+
+    simulate(tmp_path, script)

@@ -12,7 +12,6 @@ rows until the others have taken over.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -28,19 +27,14 @@ from mesi_cache.node.lifecycle.start_records import StartRecords
 from mesi_cache.storage.directory.members_file import is_initial_member
 from mesi_cache.storage.log.commit_log import wait_and_clear
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report, State
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 
-log = logging.getLogger(__name__)
-
 RESPONSE_TIMEOUT_S = 2.0  # How long a starting member waits for a peer that is connected.
 POLL_INTERVAL_S = 0.2
 BUSY_POLL_INTERVAL_S = 0.05  # While the member is about to serve.
-HANDOVER_WAIT_MS = 1_000  # How long a member with a deleted database waits for the others.
-REWRITE_RETRY_MS = 5_000
 
 
 class DirectoryGuard:
@@ -74,7 +68,6 @@ class DirectoryGuard:
         self._changed = asyncio.Event()
         self._started_ms = now_ms()
         self._was_interrupted = False  # Whether the core was running when it was last held.
-        self._rewrite_at_ms: float | None = None  # None unless the database is lost.
         self._announced = Holders()
         self.is_held = True
         machine.suspend()
@@ -87,7 +80,9 @@ class DirectoryGuard:
             machine.replication,
             now_ms(),
             is_waiting=self.is_held and self._must_wait,
+            lists_joined_member=self.is_held and self._lists_joined_member,
         )
+        self._proof.members = lambda: machine.membership.members.participants
         self._proof.is_waived = self._is_proof_waived
         lifecycle.members, lifecycle.on_change = self._member_ids, self._on_change
         lifecycle.refresh()
@@ -137,6 +132,22 @@ class DirectoryGuard:
         """Whether this is an empty directory under a new member name, which has had no keys."""
         is_empty = self._lifecycle.condition is Condition.EMPTY
         return is_empty and not is_initial_member(self._machine.settings.me)
+
+    @property
+    def _lists_joined_member(self) -> bool:
+        names = {*self._machine.membership.members.names} - {self._machine.settings.me}
+        return not all(map(is_initial_member, names))
+
+    def _may_bootstrap(self) -> bool:
+        """Return False if a remnant of an earlier cluster would keep a new one from serving."""
+        if self._peers.outdated:  # It sends no report, but may have the cluster's data.
+            return False
+        # A new cluster would inherit the list, and wait for a member that has lost its name.
+        return not self._proof.own().lists_joined_member and not any(
+            peer.condition is Condition.INCOMPLETE
+            or (peer.condition is Condition.EMPTY and Holders.from_report(peer).lists_joined_member)
+            for peer in self._lifecycle.running_peers()
+        )
 
     @property
     def _must_wait(self) -> bool:
@@ -220,7 +231,9 @@ class DirectoryGuard:
         is_blocked = self.is_held and (
             lifecycle.state is not State.REPAIRING or may_have_stale_copies
         )
-        self._conflicts.set_lasting(lifecycle.not_ready_reason if is_blocked else None)
+        reason = lifecycle.not_ready_reason if is_blocked else None
+        reason = reason or self._proof.describe_cluster_wait(lifecycle.running_peers())
+        self._conflicts.set_lasting(reason)
 
     def _release(self) -> None:
         self.is_held = False
@@ -243,8 +256,7 @@ class DirectoryGuard:
                 while not self.start_records.has_all_records:
                     await wait_and_clear(self._changed, BUSY_POLL_INTERVAL_S)
         while True:
-            # A member that is too old to connect sends no report, but may have the cluster's data.
-            lifecycle.may_bootstrap = not self._peers.outdated
+            lifecycle.may_bootstrap = self._may_bootstrap()
             self.update_condition()
             if lifecycle.state is not State.SERVING:
                 lifecycle.refresh()
@@ -265,7 +277,6 @@ class DirectoryGuard:
             await self._give_up_data()
         elif self.is_held and not self._must_wait:
             self._release()
-        await self._rewrite_lost_database()
 
     def _has_data_to_give_up(self) -> bool:
         return not (self._lifecycle.condition is Condition.INCOMPLETE or self._is_newcomer)
@@ -283,28 +294,6 @@ class DirectoryGuard:
         lifecycle.renew(self._report(Condition.INCOMPLETE, problem))
         if lifecycle.state is not State.REFUSED:
             self._release()
-
-    async def _rewrite_lost_database(self) -> None:
-        """Save a deleted database from its open file, unless the other members take over."""
-        memory, machine = self._memory, self._machine
-        if not memory.is_database_lost:
-            self._rewrite_at_ms = None
-            return
-        if self._rewrite_at_ms is None:
-            may_hand_over = machine.replication.agreement.state.has_other_holders(
-                machine.settings.me
-            )
-            self._rewrite_at_ms = now_ms() + HANDOVER_WAIT_MS * may_hand_over
-        if now_ms() < self._rewrite_at_ms:
-            return
-        try:
-            await memory.rewrite_database()
-        except StoreUnavailableError as e:
-            log.warning("will retry: %s", e)
-            self._rewrite_at_ms = now_ms() + REWRITE_RETRY_MS
-            return
-        if self._lifecycle.condition is Condition.DAMAGED:
-            self._lifecycle.update(self._report(Condition.INTACT))
 
     def _exchange_facts(self) -> None:
         """Send a changed proof to the peers, and pass the peers that wait on to the core."""

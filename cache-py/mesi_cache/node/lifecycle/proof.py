@@ -9,15 +9,17 @@ that a home runs on an old copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
 from mesi_cache.config import Config
 from mesi_cache.core.replication.controller import Replication
 from mesi_cache.core.replication.view import MIN_MEMBERS
-from mesi_cache.storage.integrity.damage import describe_remedy
+from mesi_cache.storage.integrity.damage import EPHEMERAL_DISKS, START_NEW_CLUSTER, describe_remedy
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Report
+
+_EMPTIED = (Condition.EMPTY, Condition.INCOMPLETE)
 
 
 class Holders(msgspec.Struct, frozen=True):
@@ -28,15 +30,27 @@ class Holders(msgspec.Struct, frozen=True):
         has_backups: Whether the sender's latest view has backups.
         homes: Running, undamaged members that together have every key. Empty if none are known.
         is_waiting: Whether the sender keeps its links open, but serves none of its keys.
+        lists_joined_member: Whether the sender is held, and lists a peer that has used `--join`.
+        is_catching_up: Whether the sender takes part in its view, but holds no key in it.
     """
 
     name: str = ""
     has_backups: bool = False
     homes: tuple[str, ...] = ()
     is_waiting: bool = False
+    lists_joined_member: bool = False
+    is_catching_up: bool = False
 
     @classmethod
-    def of(cls, name: str, replication: Replication, now_ms: float, *, is_waiting: bool) -> Holders:
+    def of(
+        cls,
+        name: str,
+        replication: Replication,
+        now_ms: float,
+        *,
+        is_waiting: bool,
+        lists_joined_member: bool,
+    ) -> Holders:
         """Describe the view of a running member."""
         view = replication.view
         is_complete = (
@@ -46,7 +60,9 @@ class Holders(msgspec.Struct, frozen=True):
             and {*view.homes} <= {*view.running}
             and not replication.damaged_homes(now_ms)
         )
-        return cls(name, view.has_backups, view.homes if is_complete else (), is_waiting)
+        homes = view.homes if is_complete else ()
+        is_catching_up = replication.is_in_view and name not in view.homes
+        return cls(name, view.has_backups, homes, is_waiting, lists_joined_member, is_catching_up)
 
     @classmethod
     def from_report(cls, report: Report) -> Holders:
@@ -62,6 +78,8 @@ class Proof:
 
     Attributes:
         own: Returns what this member knows itself.
+        condition: Returns the condition of this member's directory.
+        members: Returns the names of the members, or none while they are not known.
         is_waived: Takes the peers' reports, and returns whether the repair needs no further proof.
     """
 
@@ -69,6 +87,8 @@ class Proof:
         self._config = config
         self._is_embedded = is_embedded
         self.own: Callable[[], Holders] = Holders
+        self.condition: Callable[[], Condition] = lambda: Condition.UNREADABLE
+        self.members: Callable[[], Collection[str]] = tuple
         self.is_waived: Callable[[Sequence[Report]], bool] = lambda _: False
 
     def exists(self, peers: Sequence[Report]) -> bool:
@@ -84,7 +104,31 @@ class Proof:
         """Implement nodekit's `FindMissingProof`."""
         if self.exists(peers) or self.is_waived(peers):
             return None
-        return describe_remedy(self._config.data_dir)
+        return self.describe_cluster_wait(peers) or describe_remedy(self._config.data_dir)
+
+    def describe_cluster_wait(self, peers: Sequence[Report]) -> str | None:
+        """Return the remedy if a directory was emptied before another member had copied its keys.
+
+        Some keys are then unavailable until an operator acts. Members that still have other keys
+        wait too, so that a cache whose directories were emptied in turn is never half up.
+        """
+        own, condition, members = self.own(), self.condition(), self.members()
+        nodes = [(own, condition), *((Holders.from_report(peer), peer.condition) for peer in peers)]
+        lacking_count = sum(node.is_catching_up or each in _EMPTIED for node, each in nodes)
+        # A node that had joined returns with a new name, and waits until its old one is removed.
+        is_emptied_waiting = any(
+            each in _EMPTIED and (node.is_waiting or node.name not in members)
+            for node, each in nodes
+        )
+        is_affected = bool(members) and (own.has_backups or condition is not Condition.INTACT)
+        has_all_keys = any(node.homes for node, _ in nodes)
+        if lacking_count < 2 or has_all_keys or not (is_emptied_waiting and is_affected):
+            return None
+        return (
+            "Several members lack their data, so all nodes wait. Check --data_dir, put the "
+            "original files back, and start the other members. If no copy is left, "
+            f"{START_NEW_CLUSTER}. {EPHEMERAL_DISKS}"
+        )
 
     def may_continue_empty(self, peers: Sequence[Report]) -> bool:
         """Return whether the node may replace an empty or outdated directory without any copy.

@@ -54,7 +54,9 @@ class MemberResources:
             config.node_id,
             find_missing_proof=proof.find_missing,
             require_prepared=config.require_prepared_dir,
+            sights_while_empty=False,
         )
+        proof.condition = lambda: self.lifecycle.condition
         self.lifecycle.detail = lambda: msgspec.msgpack.encode(proof.own())
         if config.require_prepared_dir and not has_node_files(config.data_dir):
             self.lifecycle.load(Inspection(Condition.EMPTY))  # Refuse before a file is created.

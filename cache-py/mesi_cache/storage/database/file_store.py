@@ -38,7 +38,6 @@ class FileStore:
 
     Attributes:
         damage: The first damage that was found in the file since it was opened, or "".
-        is_file_lost: Whether the open file has been deleted or replaced.
     """
 
     def __init__(
@@ -48,7 +47,6 @@ class FileStore:
         self._reader = reader
         self._writer = writer
         self.damage = ""
-        self.is_file_lost = False
         self._is_replacing = False  # Whether `replace_file` is in progress.
 
     @property
@@ -77,13 +75,9 @@ class FileStore:
             raise StoreDamagedError(damage) from e
 
     async def verify_files(self) -> None:
-        """Record it as damage if the database or its WAL has been deleted or replaced."""
-        if self.is_file_lost or self._is_replacing:
-            return
-        try:
+        """Call `SqliteFile.verify_files`, unless this node is replacing the file itself."""
+        if not self._is_replacing:
             await self._read(self._file.verify_files)
-        except StoreDamagedError:
-            self.is_file_lost = True
 
     async def verify_complete(self) -> None:
         """Call `SqliteFile.verify_complete`."""
@@ -98,20 +92,13 @@ class FileStore:
         reclaim = partial(self._file.reclaim_space, expects_growth=expects_growth)
         return await self._write(reclaim, directory)
 
-    async def replace_file(
-        self, exchange: Callable[[], T], prepare: Callable[[], None] = lambda: None
-    ) -> T:
-        """Call `SqliteFile.replace`. If `prepare` raises before that, the file stays in use."""
+    async def replace_file(self, exchange: Callable[[], T]) -> T:
+        """Call `SqliteFile.replace`."""
         loop = asyncio.get_running_loop()
         self._is_replacing = True
         await loop.run_in_executor(self._reader, lambda: None)  # Wait for the reads in progress.
-        try:
-            await loop.run_in_executor(self._writer, prepare)
-        except BaseException:
-            self._is_replacing = False
-            raise
         result = await loop.run_in_executor(self._writer, self._file.replace, exchange)
-        self.damage, self.is_file_lost, self._is_replacing = "", False, False
+        self.damage, self._is_replacing = "", False
         return result
 
     @property

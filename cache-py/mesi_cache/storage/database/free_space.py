@@ -14,6 +14,7 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import ErrorKind, classify_
 
 MIN_FREE_BYTES = 2 << 20  # For deletes, for the writes in progress, and for the small files.
 LOW_SPACE_BYTES = 64 << 20  # With less free space, the WAL is emptied after every checkpoint.
+MAX_MARGIN_BYTES = 256 << 20  # What eviction keeps free for the writes between two measurements.
 MIN_SHRINK_BYTES = 1 << 20
 MAX_SHRINK_BYTES = 8 << 20  # Per checkpoint, because the writer thread also syncs the log.
 MAX_REBUILD_BYTES = 32 << 20
@@ -38,6 +39,14 @@ class DiskSpace(NamedTuple):
         for_all = self.free_bytes + self.reusable_bytes - MIN_FREE_BYTES - 2 * unsaved_bytes
         for_log_and_wal = self.free_bytes - MIN_FREE_BYTES // 4 - unsaved_bytes
         return min(for_all // 3, for_log_and_wal // 2)
+
+    @property
+    def growth_bytes(self) -> int:
+        """How much the database may grow before the disk is nearly full. It can be negative."""
+        available_bytes = self.used_bytes + self.reusable_bytes + self.free_bytes - MIN_FREE_BYTES
+        allowed_bytes = available_bytes - min(available_bytes // 3, MAX_MARGIN_BYTES)
+        # If another program has filled the disk, emptying a small database would not free it.
+        return max(allowed_bytes, MIN_FREE_BYTES) - self.used_bytes
 
 
 def measure(connection: sqlite3.Connection, free_bytes: int) -> DiskSpace:

@@ -36,7 +36,7 @@ from mesi_cache.storage.database.database_check import (
     schema_checksum,
 )
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
-from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.integrity.damage import DamageError, LostFileError
 from mesi_cache.storage.origin.origin_address import is_same_origin
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
@@ -64,6 +64,7 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import (
 )
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
+from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -123,7 +124,16 @@ _sent_decoder = msgspec.msgpack.Decoder(tuple[SentWrite, ...])
 
 
 class SqliteFile:
-    """The database of one node."""
+    """The database of one node.
+
+    Attributes:
+        is_exclusive: Whether all instances keep other processes out, and the WAL's index in memory.
+            SQLite otherwise maps the `-shm` file, which causes SIGBUS on a full copy-on-write
+            volume. It must stay false in a process that forks, because a child that later opened
+            the database would use its outdated copy of the index.
+    """
+
+    is_exclusive = False
 
     def __init__(
         self,
@@ -193,6 +203,8 @@ class SqliteFile:
             self.next_sweep_ms = self._query_next_sweep_ms()
             self._writer.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
             self._reader = self._connect()
+            if self.is_exclusive:  # The inspection can leave this file behind.
+                files.try_unlink(Path(f"{path.resolve()}-shm"))
             self._watch.add_database(path)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
@@ -212,7 +224,10 @@ class SqliteFile:
                 self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
 
     def _connect(self) -> sqlite3.Connection:
-        connection = sqlite3.connect(self.path, check_same_thread=False, isolation_level=None)
+        uri = f"{self.path.absolute().as_uri()}?vfs=unix-excl" if self.is_exclusive else None
+        connection = sqlite3.connect(
+            uri or self.path, uri=bool(uri), check_same_thread=False, isolation_level=None
+        )
         row_checksums.register(connection)
         return connection
 
@@ -230,7 +245,7 @@ class SqliteFile:
         writer.execute("COMMIT")
 
     def replace(self, exchange: Callable[[], T]) -> T:
-        """Close the file, let `exchange` remove or replace it, and open it. No read may run."""
+        """Close the file, let `exchange` remove it, and open it. No read may run."""
         commit_count = self.commit_count
         self.close()
         result = exchange()
@@ -247,9 +262,9 @@ class SqliteFile:
         return {key: Record(value, version, expires_ms) for key, value, version, expires_ms in rows}
 
     def verify_files(self) -> None:
-        """Raise `DamageError` if the database or its WAL has been deleted or replaced."""
-        if self._watch.find_lost() is not None:
-            raise DamageError("the file or its WAL has been deleted or replaced")
+        """Raise `LostFileError` if the database or its WAL has been deleted or replaced."""
+        if (path := self._watch.find_lost()) is not None:
+            raise LostFileError(path)
 
     def verify_complete(self) -> None:
         """Raise `DamageError` if the file lacks any committed change. This reads every checksum."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.storage.directory.ownership import create_directory, remove_unfinished_files
-from mesi_cache.storage.integrity.damage import set_aside
+from mesi_cache.storage.integrity.damage import LostFileError, set_aside
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
 
@@ -60,18 +60,17 @@ class LockedDirectory:
         self._directory = directory
         self._identity = directory.identity or identity
 
-    def has_moved(self) -> bool:
-        """Return whether the directory was renamed or unmounted."""
-        return self._directory.has_moved()
+    def is_lock_lost(self) -> bool:
+        """Return whether the directory was emptied, deleted, renamed or unmounted."""
+        return self._directory.is_lock_lost()
 
-    def lost_files(self) -> list[Path]:
-        """Return the files that `restore_lock` and `restore_identity` must create again."""
-        lock, identity = self._directory.path / "lock", self._directory.path / "identity.json"
-        lost = [lock] if self._directory.is_lock_lost() else []
-        return lost if identity.exists() else [*lost, identity]
+    def verify_lock(self) -> None:
+        """Raise `LostFileError` if `is_lock_lost` returns True."""
+        if self.is_lock_lost():
+            raise LostFileError(self._directory.path / "lock")
 
     def restore_lock(self) -> None:
-        """Create and lock the directory again if its lock file is gone.
+        """Create and lock the directory again if its lock file is gone, before `claim`.
 
         Raises:
             ConfigError: The directory has moved, or another process or node has taken it over.
@@ -85,15 +84,11 @@ class LockedDirectory:
             previous, self._directory = self._directory, _lock(path, self._identity)
             previous.close()
 
-    def restore_identity(self) -> None:
-        """Write `identity.json` if it is missing."""
-        if not (self._directory.path / "identity.json").exists():
-            self._directory.claim(self._identity)
-
     def claim(self) -> None:
         """Begin to use the directory, which has been unchanged so far."""
         remove_unfinished_files(self._directory.path)
-        self.restore_identity()
+        if not (self._directory.path / "identity.json").exists():
+            self._directory.claim(self._identity)
         self._directory.add_identity_checksum()
 
     def close(self) -> None:

@@ -42,15 +42,6 @@ class DiskReserve:
         """Fill the reserve if that leaves `min_free` bytes free. This may wait for the disk."""
         self.is_allocated = self._file.fill(self._size, min_free_bytes=min_free)
 
-    def lost_files(self) -> list[Path]:
-        """Return the file if another program has deleted it."""
-        return [self._file.path] if self.is_allocated and not self._file.path.exists() else []
-
-    def restore(self) -> None:
-        """Create the file again if another program has deleted it."""
-        if self.lost_files():
-            self.allocate()
-
     def release(self) -> bool:
         """Free the reserved space, and return whether there was any."""
         self.is_allocated = False

@@ -14,7 +14,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from mesi_cache.storage.integrity.damage import DamageError, describe_damage, set_aside
+from mesi_cache.storage.integrity.damage import (
+    DamageError,
+    LostFileError,
+    describe_damage,
+    set_aside,
+)
 from mesi_cache.vendor.nodekit.formats import checked_json
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from mesi_cache.vendor.nodekit.system import files
@@ -62,8 +67,17 @@ class MirroredFile(Generic[T]):
         self._generation, self._value = max(current.generation, 0), current.value
         return current.value
 
+    def verify_exists(self) -> None:
+        """Raise `LostFileError` if both copies have vanished since they were read or written."""
+        if self._value is not None and not any(path.exists() for path in self.paths):
+            raise LostFileError(self.path)
+
     def write(self, value: T) -> None:
         """Store `value` durably in both copies. One of them is valid at any time."""
+        self.verify_exists()  # In an emptied directory, this file would look like a remnant.
+        self._write(value)
+
+    def _write(self, value: T) -> None:
         self._generation += 1
         fields = {**msgspec.to_builtins(value), "generation": self._generation}
         content = checked_json.encode(fields)
@@ -80,6 +94,7 @@ class MirroredFile(Generic[T]):
 
     def repair(self) -> str:
         """Rewrite both copies if one lacks the current content. Return a report, or ""."""
+        self.verify_exists()
         copies = self._read_copies()
         outdated = [copy for copy in copies if copy.value != self._value or copy.problem]
         if self._value is None or not outdated:
@@ -87,7 +102,7 @@ class MirroredFile(Generic[T]):
         is_migration = not self._generation
         damaged = [copy.path for copy in outdated if copy.problem]
         target = set_aside(self.path.parent, damaged) if damaged else None
-        self.write(self._value)
+        self._write(self._value)
         if is_migration and not damaged:
             return ""
         report = describe_damage(outdated[0].path, outdated[0].problem or "it is missing or old")

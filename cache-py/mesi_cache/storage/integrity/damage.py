@@ -9,10 +9,25 @@ from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside as move_aside
 
 ACCEPT_LOSS_FILE = "accept-data-loss"  # An operator creates it in the data directory.
+START_NEW_CLUSTER = (
+    "stop all nodes, delete all of their data directories, and start each node with the current "
+    "members in --peers and without --join"
+)
+EPHEMERAL_DISKS = "On ephemeral disks, use --store=memory"
 
 
 class DamageError(Exception):
     """A file is corrupt, unreadable, missing or outdated."""
+
+
+class LostFileError(OSError):
+    """A file of a running node has been deleted, replaced or moved, so the node must exit."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(
+            f"{path} was deleted or replaced, or its directory was moved or unmounted. Put it back "
+            "if it still exists, and start the node again"
+        )
 
 
 def describe_damage(path: Path, problem: object) -> str:
@@ -26,7 +41,7 @@ def describe_remedy(directory: Path) -> str:
         "No other member is known to have all of this node's keys. Check --data_dir and --store, "
         "put the original files back, and start the other members. If no copy is left, stop the "
         f"node and run `mesi-cache doctor --data_dir {directory} --accept_data_loss`, or create "
-        f"the empty file {directory / ACCEPT_LOSS_FILE} and restart the node"
+        f"the empty file {directory / ACCEPT_LOSS_FILE} and restart the node. {EPHEMERAL_DISKS}"
     )
 
 

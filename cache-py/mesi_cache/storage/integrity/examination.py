@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.data_dir import Identity
 from mesi_cache.storage.directory.epoch_file import epoch_record_file
-from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.integrity.damage import START_NEW_CLUSTER, DamageError
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.integrity.salvage import preview_salvage, salvage
 from mesi_cache.vendor.nodekit.lifecycle.doctor import Findings
@@ -18,6 +18,13 @@ from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from mesi_cache.vendor.nodekit.lifecycle.record import read_record
 from mesi_cache.vendor.nodekit.system.data_dir import DamagedIdentityError, stored_identity
 from mesi_cache.vendor.nodekit.system.sqlite import temporary_copy
+
+_IF_ALL_WAIT = f"If all nodes then wait and no copy is left, {START_NEW_CLUSTER}."
+_NEXT_STEPS = {
+    Condition.EMPTY: "If the node has run before, check the path and mount its volume. Start the "
+    f"node and its peers. {_IF_ALL_WAIT}",
+    Condition.INCOMPLETE: f"Start the node and its peers to copy the rest. {_IF_ALL_WAIT}",
+}
 
 
 def examine(directory: Path, store: str | None) -> Findings:
@@ -43,7 +50,7 @@ def examine(directory: Path, store: str | None) -> Findings:
         inspection = replace(inspection, cluster_id=contents.membership.cluster)
     if contents.replication and not inspection.problem:
         inspection = replace(inspection, problem=contents.replication.unaccepted_loss)
-    return Findings(inspection, member, loss)
+    return Findings(inspection, member, loss, _NEXT_STEPS.get(inspection.condition, ""))
 
 
 def salvage_directory(directory: Path, store: str | None) -> str:

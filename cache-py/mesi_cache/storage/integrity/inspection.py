@@ -103,8 +103,7 @@ def inspect_for(config: Config) -> Contents:
         owner, name = contents.metadata["owner"], own_name(config, None)
         if owner != name:  # A repair would move another member's file.
             raise ConfigError(f"--store: {database} belongs to {owner}, not to {name}")
-    has_peers = membership.known_peers if membership else config.peers or config.join
-    if database is None and has_peers and _may_have_keys(contents):
+    if database is None and _may_have_keys(contents):
         raise ConfigError(
             f"--store: this member keeps its keys in {started.database if started else 'SQLite'}, "
             "not in memory. Start it with its previous --store, or start all members with new data "

@@ -170,13 +170,13 @@ class CommitLog:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the current segment is lost, or too large to wait for the interval."""
+        """Whether the current segment is too large to wait for the interval."""
         segments = self._segments
         limit_bytes = max(0, min(CHECKPOINT_BYTES, self.headroom_bytes))
-        return segments is not None and (segments.size > limit_bytes or segments.is_segment_lost)
+        return segments is not None and segments.size > limit_bytes
 
     async def rotate(self) -> LogStart | None:
-        """Start a new segment unless the current one is empty and still exists.
+        """Start a new segment unless the current one is empty.
 
         Returns:
             The start of the segment that receives further entries, or None if no segment could be
@@ -185,7 +185,7 @@ class CommitLog:
         write_log, loop = self._segments, asyncio.get_running_loop()
         if write_log is None:
             return LogStart()
-        if not (write_log.size or write_log.is_segment_lost):
+        if not write_log.size:
             return write_log.current_start
         try:
             await loop.run_in_executor(self._writer, write_log.prepare)

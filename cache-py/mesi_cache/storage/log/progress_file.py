@@ -19,6 +19,7 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
+from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage, indicates_full_disk
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
@@ -83,15 +84,9 @@ class ProgressFile:
     """The writer of the file. The constructor stores the state that recovery has made durable."""
 
     def __init__(self, directory: Path, offset: int, commit_count: int, last_write_us: int) -> None:
-        self._path = directory / PROGRESS_FILE
+        path = self._path = directory / PROGRESS_FILE
         self.last_write_us = last_write_us  # The next `record_write` stores it.
         self._boot, self.synced_offset, self._commit_count = _current_boot(), offset, commit_count
-        # The event loop may still be writing to its previous descriptor, so only `close` closes it.
-        self._replaced_files: list[FileIO] = []
-        self._create()
-
-    def _create(self) -> None:
-        path, offset = self._path, self.synced_offset
         write_record = _with_crc(_WRITE_RECORD.pack(offset, self._boot, self.last_write_us))
         sync_record = _with_crc(_SYNC_RECORD.pack(offset, self._commit_count))
         files.write_durably(path, write_record + sync_record)
@@ -99,16 +94,10 @@ class ProgressFile:
         self._loop_file = path.open("r+b", buffering=0)
         self._writer_file = path.open("r+b", buffering=0)
 
-    def lost_files(self) -> list[Path]:
-        """Return the file if it has been deleted or replaced."""
-        return [self._path] if is_lost(self._path, self._writer_file.fileno()) else []
-
-    def restore(self) -> None:
-        """Create the file again if it is lost. Call this on the writer thread."""
-        if self.lost_files():
-            previous = self._loop_file, self._writer_file
-            self._create()
-            self._replaced_files += previous
+    def verify_exists(self) -> None:
+        """Raise `LostFileError` if the file has been deleted or replaced."""
+        if is_lost(self._path, self._writer_file.fileno()):
+            raise LostFileError(self._path)
 
     def record_write(self, offset: int) -> None:
         """Record that the log has been written up to `offset`. Call this on the event loop."""
@@ -136,7 +125,7 @@ class ProgressFile:
 
     def close(self) -> None:
         """Close the file."""
-        for file in (self._loop_file, self._writer_file, *self._replaced_files):
+        for file in (self._loop_file, self._writer_file):
             file.close()
 
 

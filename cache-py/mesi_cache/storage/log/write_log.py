@@ -13,6 +13,7 @@ import shutil
 import sys
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 
@@ -21,6 +22,7 @@ import msgspec
 from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.directory.disk_reserve import DiskReserve
 from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.storage.log.log_reader import (
     LogContents,
     list_segments,
@@ -55,7 +57,6 @@ class WriteLog:
             commit_count: The number of transactions in the database.
         """
         self._directory = directory
-        self._lost_segment = 0  # The latest one that was deleted or replaced while it was current.
         self.recovered_start = saved
         # Dropped, but not yet deleted. Recovery skips them, because they precede `LogStart`.
         self.obsolete_segments: list[Path] = []
@@ -156,25 +157,18 @@ class WriteLog:
             files.sync(file.fileno())
         self.progress.record_sync(offset)
 
-    def lost_files(self) -> list[Path]:
-        """Return the current segment if it is found to be deleted or replaced, and note that."""
+    def verify_files(self) -> None:
+        """Raise `LostFileError` if the current segment or `progress.bin` is deleted or replaced."""
+        self.progress.verify_exists()
         file = self._file  # The event loop may rotate, after which the writer thread closes it.
         path = Path(str(file.name))
-        try:
-            if self.is_segment_lost or not is_lost(path, file.fileno()) or file is not self._file:
-                return []
-        except ValueError:  # The file is closed.
-            return []
-        self._lost_segment = segment_number(path)
-        return [path]
-
-    @property
-    def is_segment_lost(self) -> bool:
-        """Whether `lost_files` has reported the current segment, which must then be rotated."""
-        return self._lost_segment == self._segment_number
+        with suppress(ValueError):  # The file is closed.
+            if is_lost(path, file.fileno()) and file is self._file:
+                raise LostFileError(path)
 
     def prepare(self) -> None:
         """Create the next segment, so that `rotate` does not have to wait for the disk."""
+        self.verify_files()  # In an emptied directory, a segment would look like a remnant.
         if self._next_file is None:
             self._next_file = self._create(self._segment_number + 1)
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.records import LogEntry, Record
-from mesi_cache.storage.records.usage import StoreUsage
+from mesi_cache.storage.records.usage import MAX_DISK_FACTOR, StoreUsage
 from mesi_cache.storage.store import (
     LogStart,
     SaveBatch,
@@ -133,8 +133,14 @@ class UnsavedWrites:
         if usage.excess_bytes > 0:
             self._over_limit.set()
 
+    def limit_growth(self, growth_bytes: int) -> None:
+        """Derive `StoreUsage.disk_limit_bytes` from `DiskSpace.growth_bytes`."""
+        if self.usage is not None:
+            self.usage.disk_limit_bytes = self.usage.total_bytes + growth_bytes / MAX_DISK_FACTOR
+            self._over_limit.set()
+
     async def wait_until_over_limit(self) -> None:
-        """Wait until the stored data exceeds `--store_bytes`."""
+        """Wait until the stored data exceeds `--store_bytes` or the disk's limit."""
         while self.usage is None or self.usage.excess_bytes <= 0:
             self._over_limit.clear()
             await self._over_limit.wait()

@@ -20,6 +20,7 @@ from mesi_cache.storage.store import (
 )
 
 KEY_OVERHEAD_BYTES = 100  # Counted for each key, so that the limit also bounds the number of keys.
+MAX_DISK_FACTOR = 5  # Bytes of disk for each counted one. A value of 1 KB takes a page of 4 KiB.
 _OVERSIZED_US = -1  # Replaces the last use of a value that can never fit, so that it goes first.
 
 _Entry = tuple[int, int, int]  # The last use, the counted size and the expiry time.
@@ -29,11 +30,14 @@ class StoreUsage:
     """An index of stored sizes. Deleted keys and internal keys are not counted.
 
     Attributes:
+        disk_limit_bytes: The total at which the disk is nearly full. Each measurement of the disk
+            corrects this estimate, and it is infinite before the first.
         is_sorted: False if a key may be out of order because it was restored or copied.
     """
 
     def __init__(self, limit_bytes: int, sizes: Iterable[SizeChange]) -> None:
         self.limit_bytes = limit_bytes
+        self.disk_limit_bytes = float("inf")
         self.total_bytes = 0
         self.is_sorted = True
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
@@ -44,9 +48,14 @@ class StoreUsage:
             self.update(key, value)
 
     @property
-    def excess_bytes(self) -> int:
-        """The amount by which the stored data exceeds the limit. Negative if there is space."""
-        return self.total_bytes - self.limit_bytes
+    def excess_bytes(self) -> float:
+        """The amount by which the stored data exceeds a limit. Negative if there is space."""
+        return self.total_bytes - min(self.limit_bytes, self.disk_limit_bytes)
+
+    @property
+    def is_limited_by_disk(self) -> bool:
+        """Whether the stored data is within a tenth of a disk limit that is the lower one."""
+        return self.disk_limit_bytes < min(self.limit_bytes, 1.1 * self.total_bytes)
 
     def __contains__(self, key: str) -> bool:
         return key in self._entries

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
@@ -193,12 +192,6 @@ async def test_damaged_row_does_not_fail_the_other_keys_of_a_load(store: SqliteS
     assert (first, last) == (RECORDS["a"], RECORDS["c"])
     assert isinstance(damaged, StoreDamagedError)
     assert store.damage
-
-
-async def test_file_stays_in_use_if_its_replacement_cannot_be_written(store: SqliteStore) -> None:
-    with pytest.raises(OSError, match="injected"):
-        await store.replace_file(pytest.fail, mock.Mock(side_effect=OSError("injected")))
-    assert await store.load(list(RECORDS)) == list(RECORDS.values())
 
 
 def test_directory_is_opened_only_by_its_owner(tmp_path: Path) -> None:
