@@ -13,18 +13,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
-
-from msgspec.structs import replace
 
 from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.node.driver import Driver
-from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.tasks import BackgroundTasks
-from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import DeleteRequest, DeleteResponse
 
 MIN_KEYS = 500  # Fewer keys are deleted in the ordinary way, whose count is exact in a failover.
@@ -40,14 +35,13 @@ class BulkDeleter:
     """Both sides of the bulk deletion on one member."""
 
     def __init__(
-        self, machine: Machine, memory: MainMemory, driver: Driver, peers: Callable[[], Peers]
+        self, machine: Machine, memory: MainMemory, driver: Driver, queries: Queries
     ) -> None:
         self._machine = machine
         self._memory = memory
         self._driver = driver
-        self._peers = peers
-        self._replies: PendingReplies[_Result] = PendingReplies()
-        self._tasks = BackgroundTasks("deleting keys", driver.halt)
+        self._queries = queries
+        queries.serve(DeleteRequest, self._respond)
 
     async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
         """Let the homes delete those keys of `page` that no node has cached."""
@@ -70,12 +64,8 @@ class BulkDeleter:
         if home not in page.listed_ms:  # The keys have moved since they were listed.
             return 0, keys
         request = DeleteRequest(0, keys, page.listed_ms[home])
-        if home == self._machine.settings.me:
-            return await self._delete(request)
-        with self._replies.expect() as (request_id, reply):
-            self._peers().send(home, replace(request, request_id=request_id))
-            await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
-            return reply.result() if reply.done() else None
+        response = await self._queries.send(home, request, DeleteResponse, REPLY_TIMEOUT_S)
+        return None if response is None else response.result
 
     async def _delete(self, request: DeleteRequest) -> _Result:
         """Delete the uncached keys as their home, and wait until that is durable."""
@@ -98,18 +88,5 @@ class BulkDeleter:
             await asyncio.sleep(POLL_INTERVAL_S)
         return None
 
-    def on_request(self, member: str, request: DeleteRequest) -> None:
-        """Delete keys for `member`, and send it the result."""
-        self._tasks.spawn(self._respond(member, request))
-
-    async def _respond(self, member: str, request: DeleteRequest) -> None:
-        result = await self._delete(request)
-        self._peers().send(member, DeleteResponse(request.request_id, result))
-
-    def on_response(self, response: DeleteResponse) -> None:
-        """Deliver another home's result."""
-        self._replies.resolve(response.request_id, response.result)
-
-    async def stop(self) -> None:
-        """Cancel the deletions in progress."""
-        await self._tasks.stop()
+    async def _respond(self, request: DeleteRequest) -> DeleteResponse:
+        return DeleteResponse(request.request_id, await self._delete(request))

@@ -8,9 +8,9 @@ an `Activity` message. A report contains only the net change of each line, and h
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from heapq import nsmallest
+from typing import TypeVar
 
 from msgspec.structs import asdict
 
@@ -19,7 +19,7 @@ from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.queries import PendingReplies, in_chunks
+from mesi_cache.node.queries import Queries
 from mesi_cache.storage.store import RESERVED_PREFIX
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import (
@@ -34,12 +34,15 @@ from mesi_cache.transport.wire import (
 from mesi_cache.vendor.nodekit.http.events import EventHub
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
+T = TypeVar("T")
+
 REPORT_INTERVAL_S = 0.25
 STATS_INTERVAL_S = 1.0
 WATCH_TIMEOUT_S = 3.0  # Stop reporting after this long without a Watch.
 REPLY_TIMEOUT_S = 2.0
 MAX_CHANGES = 64  # Per report.
-MAX_REPLY_TASKS = 16
+MAX_RUNNING_SEARCHES = 16  # For one member.
+ROWS_PER_ITERATION = 1_000
 MAX_KEYS = 100  # Per response.
 # A transient state is shown as the stable state in which the line can be read.
 _LETTERS = {state.value: letter for state, letter in MESI_LETTER.items()}
@@ -93,12 +96,15 @@ class ClusterView:
         metrics: Metrics,
         events: EventHub,
         members: Callable[[], MembersResponse],
+        peers: Callable[[], Peers],
+        queries: Queries,
     ) -> None:
         self._id = node_id
         self._machine = machine
         self._events = events
         self._members = members
-        self._peers: Peers | None = None
+        self._peers = peers
+        self._queries = queries
         # The buffers that a dashboard is reading.
         self._active_buffers: tuple[ChangeBuffer, ...] = ()
         self._local_buffer = ChangeBuffer()  # Changes on all nodes, for local dashboards.
@@ -109,12 +115,10 @@ class ClusterView:
         self._report_number = 0
         self._local_sampler = _LatencySampler(metrics)
         self._remote_sampler = _LatencySampler(metrics)
-        self._replies = PendingReplies[LinesResponse]()
-        self._reply_tasks: set[asyncio.Task[None]] = set()
+        queries.serve(LinesRequest, self._find_lines, MAX_RUNNING_SEARCHES)
 
-    def start(self, peers: Peers) -> None:
+    def start(self) -> None:
         """Register the periodic `lines` and `nodes` events."""
-        self._peers = peers
         self._events.publish_periodically(REPORT_INTERVAL_S, "lines", self._build_lines_event)
         self._events.publish_periodically(STATS_INTERVAL_S, "nodes", self._build_nodes_event)
 
@@ -163,7 +167,7 @@ class ClusterView:
 
     def _build_nodes_event(self) -> dict[str, object]:
         """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
-        peers = self._require_peers()
+        peers = self._peers()
         for member in sorted(peers.connected):
             peers.send(member, Watch())
         for member in [member for member in self._peer_stats if member not in peers.connected]:
@@ -193,7 +197,7 @@ class ClusterView:
         self._select_buffers()
 
     def _send_reports(self) -> None:
-        loop, peers = asyncio.get_running_loop(), self._require_peers()
+        loop, peers = asyncio.get_running_loop(), self._peers()
         for member in [watcher for watcher, until in self._watchers.items() if until < loop.time()]:
             del self._watchers[member]
         if not self._watchers:
@@ -232,20 +236,15 @@ class ClusterView:
 
     async def copies(self, search: str, after: str) -> CopiesResponse:
         """Return a page of cached keys in alphabetical order, with their copies on all nodes."""
-        peers, names = self._require_peers(), self._machine.names
-        pending_replies = {}
-        with ExitStack() as stack:
-            for member in sorted(peers.connected):
-                request_id, pending_replies[member] = stack.enter_context(self._replies.expect())
-                peers.send(member, LinesRequest(search, after, request_id))
-            responses = {
-                self._machine.settings.me: await self._find_lines(LinesRequest(search, after, 0))
-            }
-            if pending_replies:
-                await asyncio.wait(pending_replies.values(), timeout=REPLY_TIMEOUT_S)
-        responses |= {
-            member: reply.result() for member, reply in pending_replies.items() if reply.done()
-        }
+        members, names = (
+            [self._machine.settings.me, *sorted(self._peers().connected)],
+            self._machine.names,
+        )
+        request = LinesRequest(search, after, 0)
+        results = await asyncio.gather(
+            *(self._queries.send(name, request, LinesResponse, REPLY_TIMEOUT_S) for name in members)
+        )
+        responses = {name: result for name, result in zip(members, results, strict=True) if result}
         # Each node returned its first keys, so the first keys of the cluster are among them. One
         # extra key shows whether another page follows.
         keys = nsmallest(MAX_KEYS + 1, {key for reply in responses.values() for key in reply.lines})
@@ -268,20 +267,6 @@ class ClusterView:
             answered=sorted(names.get(member, member) for member in responses),
         )
 
-    def on_request(self, member: str, request: LinesRequest) -> None:
-        """Reply to a peer that has forwarded `GET /copies`."""
-        if len(self._reply_tasks) < MAX_REPLY_TASKS:
-            task = asyncio.ensure_future(self._reply(member, request))
-            self._reply_tasks.add(task)
-            task.add_done_callback(self._reply_tasks.discard)
-
-    async def _reply(self, member: str, request: LinesRequest) -> None:
-        self._require_peers().send(member, await self._find_lines(request))
-
-    def on_response(self, response: LinesResponse) -> None:
-        """Deliver a peer's reply to the waiting `copies` call."""
-        self._replies.resolve(response.request_id, response)
-
     async def _find_lines(self, request: LinesRequest) -> LinesResponse:
         search = request.search.lower()
 
@@ -294,9 +279,9 @@ class ClusterView:
 
         lines = self._machine.cache.lines
         home_key_count, first_keys = 0, list[str]()
-        async for entries in in_chunks(list(self._machine.directory.entries.values())):
+        async for entries in _in_chunks(list(self._machine.directory.entries.values())):
             home_key_count += sum(1 for entry in entries if entry.copies and matches(entry.key))
-        async for keys in in_chunks(list(dict.keys(lines))):  # Faster than iterating in LRU order.
+        async for keys in _in_chunks(list(dict.keys(lines))):  # Faster than iterating in LRU order.
             first_keys = nsmallest(MAX_KEYS + 1, [*first_keys, *filter(matches, keys)])
         states = {key: MESI_LETTER.get(lines[key].state, "I") for key in first_keys if key in lines}
         return LinesResponse(request.request_id, states, home_key_count)
@@ -305,10 +290,13 @@ class ClusterView:
         member = self._machine.placement.home(key)
         return self._machine.names.get(member, member)
 
-    def _require_peers(self) -> Peers:
-        if self._peers is None:
-            raise RuntimeError("call start() first")
-        return self._peers
+
+async def _in_chunks(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    """Yield `rows` in chunks, and let the event loop serve clients in between."""
+    for start in range(0, len(rows), ROWS_PER_ITERATION):
+        if start:
+            await asyncio.sleep(0)
+        yield rows[start : start + ROWS_PER_ITERATION]
 
 
 class _LatencySampler:

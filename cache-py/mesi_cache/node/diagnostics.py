@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from itertools import islice
 
@@ -22,15 +21,14 @@ from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
-from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
-from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage
+from mesi_cache.transport.wire import EntryRequest, EntryResponse
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks
 from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 REPLY_TIMEOUT_S = 2.0
-MAX_REPLY_TASKS = 1_000
 
 
 class Diagnostics:
@@ -42,16 +40,15 @@ class Diagnostics:
         machine: Machine,
         memory: MainMemory,
         node_metrics: Metrics,
-        send: Callable[[str, WireMessage], None],
+        queries: Queries,
     ) -> None:
         self._config = config
         self._machine = machine
         self._memory = memory
         self._metrics = node_metrics
-        self._send = send
+        self._queries = queries
         self._backup_status = BackupStatus(machine)
-        self._replies = PendingReplies[bytes]()
-        self._reply_tasks: set[asyncio.Task[None]] = set()
+        queries.serve(EntryRequest, self._encode_entry)
 
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`. Lines that are dropped meanwhile are omitted."""
@@ -141,33 +138,20 @@ class Diagnostics:
             return await self._describe_local_key(key)
         if reason := self._machine.cache.unreachable_reason(home):
             return Unavailable(True, reason)
-        try:
-            with self._replies.expect() as (request_id, reply):
-                self._send(home, EntryRequest(key, request_id))
-                entry: dict[str, object] = msgspec.json.decode(
-                    await asyncio.wait_for(reply, REPLY_TIMEOUT_S)
-                )
-            if "unavailable" in entry:
-                return Unavailable(True, str(entry["unavailable"]))
-            return msgspec.convert(entry, DirectoryResponse)
-        except TimeoutError:
+        response = await self._queries.send(
+            home, EntryRequest(key, 0), EntryResponse, REPLY_TIMEOUT_S
+        )
+        if response is None:
             return Unavailable(True, f"The key's home {home} is not responding")
+        entry: dict[str, object] = msgspec.json.decode(response.entry)
+        if "unavailable" in entry:
+            return Unavailable(True, str(entry["unavailable"]))
+        return msgspec.convert(entry, DirectoryResponse)
 
-    def on_request(self, source: str, request: EntryRequest) -> None:
-        """Reply to a peer that has forwarded `GET /directory`."""
-        if len(self._reply_tasks) < MAX_REPLY_TASKS:
-            task = asyncio.ensure_future(self._reply(source, request))
-            self._reply_tasks.add(task)
-            task.add_done_callback(self._reply_tasks.discard)
-
-    def on_response(self, response: EntryResponse) -> None:
-        """Deliver a home's reply to the waiting `directory` call."""
-        self._replies.resolve(response.request_id, response.entry)
-
-    async def _reply(self, source: str, request: EntryRequest) -> None:
+    async def _encode_entry(self, request: EntryRequest) -> EntryResponse:
         entry = await self._describe_local_key(request.key)
         body = {"unavailable": entry.reason} if isinstance(entry, Unavailable) else entry
-        self._send(source, EntryResponse(request.request_id, msgspec.json.encode(body)))
+        return EntryResponse(request.request_id, msgspec.json.encode(body))
 
     async def _describe_local_key(self, key: str) -> DirectoryResponse | Unavailable:
         """Describe `key` from its directory entry, or from main memory if it is not loaded.

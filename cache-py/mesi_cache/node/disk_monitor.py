@@ -124,9 +124,7 @@ class DiskMonitor:
         if has_backups and (self._memory.damage or self._policy.fault):
             withdrawal = Withdrawal.DAMAGE if self._memory.damage else Withdrawal.DISK
         if (self._status, withdrawal) != (replication.disk, replication.withdrawal):
-            step = self._driver.step()
-            replication.report_disk(step, self._status, withdrawal)
-            self._driver.execute(step)
+            self._driver.run(replication.report_disk, self._status, withdrawal)
         self._failover.install_unsaved_view()
         if self._policy.fault is DiskFault.FULL:
             self._failover.discard_keys_if_replaced()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Concatenate, ParamSpec, Protocol
 
 from mesi_cache.core.step import Step
+
+P = ParamSpec("P")
 
 
 class Driver(Protocol):
@@ -16,6 +18,11 @@ class Driver(Protocol):
 
     def execute(self, step: Step) -> None:
         """Execute the effects of `step`."""
+
+    def run(
+        self, handle_input: Callable[Concatenate[Step, P], None], *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Let `handle_input` pass an input to the core in a new step, and execute that step."""
 
     def begin_epoch(self, epoch: int) -> None:
         """Discard the messages and loads of the previous epoch, and announce the new one."""

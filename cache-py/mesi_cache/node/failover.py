@@ -188,9 +188,7 @@ class Failover:
             # A member that has stopped on purpose usually returns, and the copy would be undone.
             restart_s = self._memory.log.used_bytes / RESTART_BYTES_PER_S
             await asyncio.sleep(min(restart_s, MAX_RESTART_WAIT_S))
-        step = self._driver.step()
-        replication.pruned(step, view_number)
-        self._driver.execute(step)
+        self._driver.run(replication.pruned, view_number)
 
     async def _copy_out(self, replication: Replication, learner: str, request: CopyRequest) -> None:
         if not replication.is_current(request.view_number) or request.after is None:
@@ -204,21 +202,15 @@ class Failover:
             self._driver.execute(step)
 
     async def _copy_in(self, replication: Replication, home: str, page: CopyPage) -> None:
-        if not replication.is_current(page.view_number):
-            return
         await self._memory.transfer.import_page(
             page.rows, page.last_uses, lambda: replication.is_current(page.view_number)
         )
-        step = self._driver.step()
-        replication.page_stored(step, home, page)
-        self._driver.execute(step)
+        self._driver.run(replication.page_stored, home, page)
 
     async def hand_over(self) -> None:
         """Let the backups take over this member's keys before it stops, if that is possible."""
         replication = self._machine.replication
-        step = self._driver.step()
-        replication.leave(step)
-        self._driver.execute(step)
+        self._driver.run(replication.leave)
         deadline_ms = now_ms() + HANDOVER_TIMEOUT_S * 1000
         while replication.is_handing_over(now_ms(), self._peers.connected):
             if now_ms() >= deadline_ms:

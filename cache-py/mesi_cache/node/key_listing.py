@@ -16,12 +16,10 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from msgspec.structs import replace
-
 from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.core.step import Unavailable
-from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.peers import Peers
@@ -29,6 +27,7 @@ from mesi_cache.transport.wire import KeysRequest, KeysResponse
 
 PAGE_SIZE = 2_000
 REPLY_TIMEOUT_S = 1.5
+MAX_RUNNING_LISTINGS = 64  # For one member. The loads of clients wait for the same thread.
 # The first character of a cursor selects the source of the next page.
 MEMBERS_PHASE, ORIGIN_PHASE = "m", "o"
 _KEYS_ARE_MOVING = Unavailable(True, "Keys are moving between members")
@@ -51,12 +50,14 @@ class Cluster(Protocol):
 class KeyListing:
     """Both sides of the listing protocol on one member."""
 
-    def __init__(self, cluster: Cluster, memory: MainMemory, peers: Callable[[], Peers]) -> None:
+    def __init__(
+        self, cluster: Cluster, memory: MainMemory, peers: Callable[[], Peers], queries: Queries
+    ) -> None:
         self._cluster = cluster
         self._memory = memory
         self._peers = peers
-        self._replies: PendingReplies[KeysResponse] = PendingReplies()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._queries = queries
+        queries.serve(KeysRequest, self._list_local_keys, MAX_RUNNING_LISTINGS)
 
     async def page(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
         """Return the page of keys at `cursor`, which is "" for the first page.
@@ -94,16 +95,10 @@ class KeyListing:
         return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor, {})
 
     async def _request_keys(self, member: str, request: KeysRequest) -> KeysResponse | Unavailable:
-        if member == self._cluster.name:
-            return await self._list_local_keys(request)
-        if member not in self._peers().connected:
+        if member not in (self._cluster.name, *self._peers().connected):
             return Unavailable(True, f"Member {member} is not connected")
-        with self._replies.expect() as (request_id, reply):
-            self._peers().send(member, replace(request, request_id=request_id))
-            await asyncio.wait((reply,), timeout=REPLY_TIMEOUT_S)
-            if not reply.done():
-                return Unavailable(True, f"Member {member} is not responding")
-            return reply.result()
+        response = await self._queries.send(member, request, KeysResponse, REPLY_TIMEOUT_S)
+        return response or Unavailable(True, f"Member {member} is not responding")
 
     async def _list_local_keys(self, request: KeysRequest) -> KeysResponse:
         """List this member's first matching keys, unless it may not have all of its keys.
@@ -122,23 +117,3 @@ class KeyListing:
     def _scope_id(self) -> str:
         scope = self._cluster.listing_scope()
         return "moving" if scope is None else repr(scope[0])
-
-    def on_request(self, member: str, request: KeysRequest) -> None:
-        """Send this member's part of a page to `member`."""
-        task = asyncio.ensure_future(self._respond(member, request))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _respond(self, member: str, request: KeysRequest) -> None:
-        response = await self._list_local_keys(request)
-        self._peers().send(member, response)
-
-    def on_response(self, response: KeysResponse) -> None:
-        """Deliver another member's part of a page."""
-        self._replies.resolve(response.request_id, response)
-
-    async def stop(self) -> None:
-        """Cancel the responses that are being prepared."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)

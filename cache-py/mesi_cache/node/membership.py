@@ -43,7 +43,7 @@ from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.exports import Exports
-from mesi_cache.node.queries import PendingReplies
+from mesi_cache.node.queries import Queries
 from mesi_cache.node.row_verification import RowVerification
 from mesi_cache.storage.directory.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.main_memory import MainMemory
@@ -51,7 +51,7 @@ from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store
 from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
-from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
+from mesi_cache.transport.wire import MembershipRequest, MembershipResponse
 from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
 from mesi_cache.vendor.nodekit.peers.resolver import new_connector
 
@@ -62,7 +62,7 @@ AGREEMENT_TIMEOUT_S = 3.0  # Long enough for a failover, and shorter than the re
 AGREED_SWITCH_TIMEOUT_S = 0.5  # How long a response waits for the switch to an agreed list.
 JOIN_RETRY_S = 0.5
 MAX_QUOTED_CHARS = 1_000  # Of a rejection, which can include a remedy.
-POLL_INTERVAL_S = 0.05  # While waiting for a connection.
+POLL_INTERVAL_S = 0.05
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
 _REQUEST_ERRORS = (OSError, aiohttp.ClientError, msgspec.MsgspecError, OutdatedPeerError)
@@ -78,13 +78,16 @@ class MembershipChanges:
         memory: MainMemory,
         driver: Driver,
         conflicts: Conflicts,
+        peers: Callable[[], Peers],
+        queries: Queries,
     ) -> None:
         self._config = config
         self._machine = machine
         self._memory = memory
         self._driver = driver
         self._conflicts = conflicts
-        self._peers: Peers | None = None
+        self._peers = peers
+        self._queries = queries
         self._cluster = memory.members_file.state.cluster  # Its ID, or "" until this node joins.
         # The newest member list that is being stored. It is newer than the core's list, and None
         # while the core has the newest one.
@@ -93,8 +96,8 @@ class MembershipChanges:
         self._adoption_lock = asyncio.Lock()
         self._tasks = BackgroundTasks("a membership change", driver.halt)
         self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
-        self._replies = PendingReplies[MembershipResponse]()
-        self.verification = RowVerification(self._me, memory, self._require_peers, self._tasks)
+        self._verification = RowVerification(memory, queries, self._tasks)
+        queries.serve(MembershipRequest, self._respond)
         self._list_versions: dict[str, int] = {}  # Of the latest list that each peer has sent.
         self._join_failure = ""  # Why the latest join request has failed, or "".
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
@@ -110,7 +113,7 @@ class MembershipChanges:
 
     def start(self, peers: Peers) -> None:
         """Connect to the stored members, and start joining if `--join` was given."""
-        self._peers, self._exports = peers, Exports(peers, self._tasks)
+        self._exports = Exports(peers, self._tasks)
         peers.known_peers = {**self._memory.members_file.state.known_peers}
         self._connect_members(self._machine.membership.members)
         if self._config.join and not self._cluster:
@@ -129,7 +132,7 @@ class MembershipChanges:
         return self._machine.settings.me
 
     def _connect_members(self, members: Members, extra_names: Iterable[str] = ()) -> None:
-        peers, state = self._require_peers(), self._memory.members_file.state
+        peers, state = self._peers(), self._memory.members_file.state
         others = sorted({*members.names, *members.participants, *extra_names} - {self._me})
         peers.me.cluster = self._cluster
         known_addresses = state.addresses | peers.addresses  # Includes members that are leaving.
@@ -141,7 +144,7 @@ class MembershipChanges:
         if name == self._me:
             return self._config.url
         stored_url = self._memory.members_file.state.addresses.get(name)
-        return stored_url or self._require_peers().addresses.get(name) or first_url(name)
+        return stored_url or self._peers().addresses.get(name) or first_url(name)
 
     def rejection_reason(self) -> str | None:
         """Return why this node cannot serve clients as a member, or None if it can."""
@@ -162,13 +165,13 @@ class MembershipChanges:
 
     def on_up(self, hello: PeerHello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
-        self._require_peers().send(hello.name, MemberList(self._machine.membership.members))
+        self._peers().send(hello.name, MemberList(self._machine.membership.members))
         if hello.knows_receiver and self.may_reveal_disk_loss(hello.name):
             self._disk_loss_task = self._disk_loss_task or self._tasks.spawn(
                 self._recover_from_disk_loss(hello)
             )
             self._tasks.spawn(self._record_peer_after(self._disk_loss_task, hello))
-        elif hello.name not in self._require_peers().known_peers:
+        elif hello.name not in self._peers().known_peers:
             self._record_peer(hello)
 
     def may_reveal_disk_loss(self, name: str) -> bool:
@@ -176,7 +179,7 @@ class MembershipChanges:
 
         Only initial members keep their name after losing their disk.
         """
-        return name not in self._require_peers().known_peers and is_initial_member(self._me)
+        return name not in self._peers().known_peers and is_initial_member(self._me)
 
     async def _record_peer_after(
         self, disk_loss_task: asyncio.Task[None], hello: PeerHello
@@ -188,7 +191,7 @@ class MembershipChanges:
 
     def _record_peer(self, hello: PeerHello) -> None:
         first_epoch = {hello.name: hello.epoch}
-        self._require_peers().known_peers |= first_epoch
+        self._peers().known_peers |= first_epoch
         self._store_later(
             lambda state: replace(state, known_peers={**first_epoch, **state.known_peers})
         )
@@ -209,7 +212,7 @@ class MembershipChanges:
 
     async def _discover_peers(self) -> None:
         """Resume grants after dialing every peer, since any of them may report a lost disk."""
-        await self._require_peers().all_dialed.wait()
+        await self._peers().all_dialed.wait()
         if self._disk_loss_task is not None:
             await self._disk_loss_task
         self.is_discovering = False
@@ -259,7 +262,7 @@ class MembershipChanges:
     async def _adopt_locked(self, members: Members) -> None:
         memory, machine = self._memory, self._machine
         old_members = machine.membership.members
-        self.verification.discard_result()
+        self._verification.discard_result()
         needs_reset = machine.needs_new_epoch(members)
         if needs_reset:
             should_keep = machine.prepare_adoption(members)
@@ -336,10 +339,10 @@ class MembershipChanges:
             record = await self._memory.loader.peek(request.key)
             if isinstance(record, StoreUnavailableError):
                 return  # The new home will retry.
-            self._require_peers().send(target, RecordResponse(request.version, request.key, record))
+            self._peers().send(target, RecordResponse(request.version, request.key, record))
             return
         page = await self._memory.transfer.export_page(request.after, self._keys_at(target))
-        self._require_peers().send(target, PageResponse(request.version, request.after, *page))
+        self._peers().send(target, PageResponse(request.version, request.after, *page))
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
         await self._memory.transfer.import_page(page.rows, page.last_uses)
@@ -351,9 +354,7 @@ class MembershipChanges:
                     else state
                 )
             )
-        step = self._driver.step()
-        self._machine.page_stored(step, source, page)
-        self._driver.execute(step)
+        self._driver.run(self._machine.page_stored, source, page)
 
     def route_loads(self, keys: Sequence[str]) -> list[str]:
         """Return the keys that local main memory can load.
@@ -379,15 +380,13 @@ class MembershipChanges:
         if await self._memory.transfer.has(key):
             self._driver.load_locally([key])
             return
-        step = self._driver.step()
-        self._machine.fetch_from_old_home(step, key)
-        self._driver.execute(step)
+        self._driver.run(self._machine.fetch_from_old_home, key)
 
     # --- Operator requests ---
 
     def describe(self) -> MembersResponse:
         """Return the body of `GET /members`."""
-        membership, connected = self._machine.membership, self._require_peers().connected
+        membership, connected = self._machine.membership, self._peers().connected
         members = membership.members
         backups, change = BackupStatus(self._machine), None
 
@@ -427,7 +426,7 @@ class MembershipChanges:
 
     def _find_absent(self, members: Members) -> list[str]:
         """Return the participants that are disconnected, or cannot use their data directories."""
-        present = {*self._require_peers().connected} - {*self._machine.replication.waiting_members}
+        present = {*self._peers().connected} - {*self._machine.replication.waiting_members}
         if not self._machine.is_suspended:
             present.add(self._me)
         return [name for name in members.participants if name not in present]
@@ -447,7 +446,7 @@ class MembershipChanges:
             f"one process serves {' and '.join(urls)}: if it stalls, some or all keys are "
             "unavailable until it continues or exits. To avoid this, run one process for each "
             "address"
-            for urls in self._require_peers().urls_by_process()
+            for urls in self._peers().urls_by_process()
             if len(urls) > 1
         ]
 
@@ -461,41 +460,21 @@ class MembershipChanges:
         coordinator = members.coordinator_without(*(self._resolve_all(url) if lost else ()))
         if coordinator == self._me:
             return await self._coordinate_change(kind, url, lost=lost)
-        try:
-            with self._replies.expect() as (request_id, reply):
-                async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    await self._send_when_connected(
-                        coordinator, MembershipRequest(kind, url, lost, request_id)
-                    )
-                    response = await reply
+        request = MembershipRequest(kind, url, lost, 0)
+        response = await self._queries.send(
+            coordinator, request, MembershipResponse, REQUEST_TIMEOUT_S
+        )
+        if response is not None:
             return response.status, msgspec.json.decode(response.body)
-        except TimeoutError:
-            return 503, {
-                "error": "Unavailable",
-                "definite": False,
-                "reason": f"The coordinator {self._url_of(coordinator)} is not responding",
-            }
+        return 503, {
+            "error": "Unavailable",
+            "definite": False,
+            "reason": f"The coordinator {self._url_of(coordinator)} is not responding",
+        }
 
-    def on_request(self, source: str, request: MembershipRequest) -> None:
-        """Handle a join or leave request that a peer has forwarded."""
-        self._tasks.spawn(self._reply(source, request))
-
-    def on_response(self, response: MembershipResponse) -> None:
-        """Deliver the coordinator's reply to the waiting `request_change` call."""
-        self._replies.resolve(response.request_id, response)
-
-    async def _reply(self, source: str, request: MembershipRequest) -> None:
+    async def _respond(self, request: MembershipRequest) -> MembershipResponse:
         status, body = await self._coordinate_change(request.kind, request.url, lost=request.lost)
-        response = MembershipResponse(request.request_id, status, msgspec.json.encode(body))
-        await self._send_when_connected(source, response)
-
-    async def _send_when_connected(self, name: str, message: WireMessage) -> None:
-        """Wait for a connection before sending, because these messages are not retried."""
-        for _ in range(int(REQUEST_TIMEOUT_S / POLL_INTERVAL_S)):
-            if name in self._require_peers().connected:
-                break
-            await asyncio.sleep(POLL_INTERVAL_S)
-        self._require_peers().send(name, message)
+        return MembershipResponse(request.request_id, status, msgspec.json.encode(body))
 
     def _resolve_all(self, urls: str) -> list[str]:
         """Resolve comma-separated URLs or IDs to member names. Return [] if any is unknown."""
@@ -618,14 +597,13 @@ class MembershipChanges:
         if self._adopting is not None or not self._machine.replication.view.has_backups:
             return []
         names = self._machine.membership.members.names
-        return await self.verification.find_unverified(name for name in names if name not in lost)
+        return await self._verification.find_unverified(name for name in names if name not in lost)
 
     async def _agree_on(self, successor: Members, deadline_ms: float) -> bool:
         """Propose a last view that names `successor`. Return whether it was chosen in time."""
         replication = self._machine.replication
-        replication.successor, step = successor, self._driver.step()
-        replication.advance(step)
-        self._driver.execute(step)
+        replication.successor = successor
+        self._driver.run(replication.advance)
         try:
             while replication.is_running and now_ms() < deadline_ms:  # noqa: ASYNC110 - the core is polled
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -674,19 +652,12 @@ class MembershipChanges:
 
     def _session(self) -> aiohttp.ClientSession:
         secret = self._config.cluster_secret
-        client_ssl = self._require_peers().client_ssl
+        client_ssl = self._peers().client_ssl
         return aiohttp.ClientSession(
             headers=secret.headers() if secret else {},
             connector=new_connector(ssl=client_ssl or True),
             timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + 1),
         )
-
-    # --- Helpers ---
-
-    def _require_peers(self) -> Peers:
-        if self._peers is None:
-            raise RuntimeError("call start() first")
-        return self._peers
 
 
 def _describe_result(result: ChangeResult, kind: str, url: str, version: int) -> MembershipResult:

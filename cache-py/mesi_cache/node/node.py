@@ -53,6 +53,7 @@ from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.near_sessions import NearSessions
 from mesi_cache.node.peer_dispatch import PeerDispatcher
+from mesi_cache.node.queries import Queries
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.file_watch import watch_files
@@ -110,7 +111,10 @@ class NodeDriver(ClientCalls):
         )
         executor = StepExecutor(machine, memory, node_metrics, transition_log, on_halt)
         conflicts = Conflicts()
-        self.membership = MembershipChanges(config, machine, memory, executor, conflicts)
+        queries = self._queries = Queries(me, self._require_peers, executor.halt)
+        self.membership = MembershipChanges(
+            config, machine, memory, executor, conflicts, self._require_peers, queries
+        )
         super().__init__(
             machine,
             executor,
@@ -122,23 +126,23 @@ class NodeDriver(ClientCalls):
         self._config = config
         self._events = events
         self._peers: Peers | None = None
-        self._diagnostics = Diagnostics(
-            config,
-            machine,
-            memory,
-            node_metrics,
-            lambda member, message: self._require_peers().send(member, message),
-        )
+        self._diagnostics = Diagnostics(config, machine, memory, node_metrics, queries)
         self._started_ms = now_ms()
         self._backup_status = BackupStatus(machine)
         self._tasks = BackgroundTasks("a background task", executor.halt)
         self.near_sessions = NearSessions(
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
-        self._key_listing = KeyListing(self, memory, self._require_peers)
-        self._bulk_deleter = BulkDeleter(machine, memory, executor, self._require_peers)
+        self._key_listing = KeyListing(self, memory, self._require_peers, queries)
+        self._bulk_deleter = BulkDeleter(machine, memory, executor, queries)
         self._cluster_view = ClusterView(
-            config.node_id, machine, node_metrics, events, self.membership.describe
+            config.node_id,
+            machine,
+            node_metrics,
+            events,
+            self.membership.describe,
+            self._require_peers,
+            queries,
         )
 
     def start(self, peers: Peers, resources: MemberResources) -> None:
@@ -151,19 +155,13 @@ class NodeDriver(ClientCalls):
             self._lifecycle, resources.proof, machine, memory, executor, peers, self.conflicts
         )
         self._dispatcher = PeerDispatcher(
-            machine,
-            self.membership,
-            self._guard.start_records,
-            self._diagnostics,
-            self._cluster_view,
-            self._key_listing,
-            self._bulk_deleter,
+            machine, self.membership, self._guard.start_records, self._cluster_view, self._queries
         )
         executor.start(peers, self.membership, self._failover, self._cluster_view)
         self.membership.start(peers)
-        self._cluster_view.start(peers)
+        self._cluster_view.start()
         if memory.epoch_file.lease_wait_ms:
-            self._wait_for_leases()
+            self._tasks.spawn(self._wait_for_leases())
         machine.start(executor.step(), lease_ms=memory.epoch_file.lease_wait_ms)
         self._guard.start()
         if memory.unsaved.usage is not None:
@@ -175,25 +173,14 @@ class NodeDriver(ClientCalls):
         self._tasks.spawn(watch_files(memory, resources.data_dir))
         executor.schedule_tick()
 
-    def _wait_for_leases(self) -> None:
+    async def _wait_for_leases(self) -> None:
         """Poll until the leases from before the restart have expired or been recalled."""
-        if self._executor.is_stopping:  # A stopping node never grants again.
-            return
-        if now_ms() >= self.machine.directory.grants_from_ms:
-            self._on_leases_expired()
-        else:
-            asyncio.get_running_loop().call_later(0.01, self._wait_for_leases)
-
-    def _on_leases_expired(self) -> None:
-        log.info("leases from before the restart have expired: granting copies again")
-        self._executor.tick_now()
-        task = asyncio.ensure_future(self._memory.epoch_file.reset_longest_lease())
-        task.add_done_callback(self._halt_on_error)
-
-    def _halt_on_error(self, task: asyncio.Future[None]) -> None:
-        if not task.cancelled() and task.exception() is not None:
-            log.error("cannot write to the data directory: %s", task.exception())
-            self._executor.halt()
+        while now_ms() < self.machine.directory.grants_from_ms:  # noqa: ASYNC110 - the core is polled
+            await asyncio.sleep(0.01)
+        if not self._executor.is_stopping:  # A stopping node never grants again.
+            log.info("leases from before the restart have expired: granting copies again")
+            self._executor.tick_now()
+            await self._memory.epoch_file.reset_longest_lease()
 
     # --- Listings and status ---
 
@@ -408,9 +395,7 @@ class NodeDriver(ClientCalls):
             await self._failover.hand_over()
         self._executor.is_stopping = True
         await self._executor.wait_for_calls(DRAIN_TIMEOUT_S)
-        step = self._executor.step()
-        self.machine.leave(step, MAX_EVICTIONS_AT_STOP)
-        self._executor.execute(step)
+        self._executor.run(self.machine.leave, MAX_EVICTIONS_AT_STOP)
         await self._stop_activity()
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()
@@ -447,8 +432,7 @@ class NodeDriver(ClientCalls):
         await self._failover.stop()
         await self._tasks.stop()
         await self._guard.stop()
-        await self._key_listing.stop()
-        await self._bulk_deleter.stop()
+        await self._queries.stop()
         await self.membership.stop()
 
     def _require_peers(self) -> Peers:

@@ -31,7 +31,7 @@ from mesi_cache.storage.directory.members_file import (
 )
 from mesi_cache.storage.directory.replication_file import ReplicationFile
 from mesi_cache.storage.executor import ExitSafeExecutor
-from mesi_cache.storage.integrity.damage import describe_remedy, set_database_aside
+from mesi_cache.storage.integrity.damage import LostFileError, describe_remedy, set_database_aside
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
@@ -308,7 +308,8 @@ class MainMemory:
         """Raise `LostFileError` if a file that a restart needs was deleted, replaced or moved."""
 
         def verify() -> None:
-            directory.verify_lock()
+            if directory.is_lock_lost():
+                raise LostFileError(self.directory / "lock")
             for file in (self.epoch_file.file, self.members_file.file, self.replication_file.file):
                 file.verify_exists()
             if self._write_log is not None:

@@ -171,22 +171,16 @@ class StartRecord(msgspec.Struct, frozen=True, array_like=True, tag=True):
     incarnation: int
 
 
-WireMessage = (
-    Message
-    | EntryRequest
-    | EntryResponse
-    | NewEpoch
-    | MembershipRequest
-    | MembershipResponse
-    | VerifyRequest
-    | VerifyResponse
-    | Watch
-    | Activity
-    | LinesRequest
-    | LinesResponse
-    | KeysRequest
-    | KeysResponse
-    | DeleteRequest
-    | DeleteResponse
-    | StartRecord
+# Each of these requests gets one response, which repeats its `request_id`.
+Query = (
+    EntryRequest | MembershipRequest | VerifyRequest | LinesRequest | KeysRequest | DeleteRequest
 )
+QueryResponse = (
+    EntryResponse
+    | MembershipResponse
+    | VerifyResponse
+    | LinesResponse
+    | KeysResponse
+    | DeleteResponse
+)
+WireMessage = Message | Query | QueryResponse | NewEpoch | Watch | Activity | StartRecord

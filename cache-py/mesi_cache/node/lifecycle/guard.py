@@ -310,6 +310,5 @@ class DirectoryGuard:
                 held[holders.name] = impaired.get(holders.name, f"{peer.member} is not serving")
         self._machine.replication.waiting_members = impaired
         if held != self._machine.held_members:
-            self._machine.held_members, step = held, self._driver.step()
-            self._machine.sync_with_replication(step)
-            self._driver.execute(step)
+            self._machine.held_members = held
+            self._driver.run(self._machine.sync_with_replication)

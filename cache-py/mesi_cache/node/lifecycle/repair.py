@@ -31,9 +31,7 @@ class Repair:
         await self._memory.replication_file.update(lambda stored: replace(stored, views=state))
         epoch = await self._memory.epoch_file.advance()
         self._driver.begin_epoch(epoch)
-        step = self._driver.step()
-        self._machine.restart(step, epoch, state)
-        self._driver.execute(step)
+        self._driver.run(self._machine.restart, epoch, state)
 
     async def replace_damaged_database(self) -> None:
         """Continue with an empty database and with the same votes."""

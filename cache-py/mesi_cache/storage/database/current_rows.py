@@ -144,18 +144,11 @@ class CurrentRows:
         self._verify(name, checksums.items())
         return [row[:-1] for row in rows]
 
-    def read_page(
-        self, connection: sqlite3.Connection, name: str, after: object, limit: int = PAGE_SIZE
-    ) -> tuple[list[Row], bool]:
-        """Do the same as `row_checksums.read_page`, but return only rows that are current.
+    def verified(self, name: str, rows: Sequence[Row]) -> list[Row]:
+        """Return rows without the checksum in their last column, or raise `DamageError`.
 
         A row that is lost together with its checksum is detected only by `verify_total`.
         """
-        rows, has_more = row_checksums.read_page(connection, name, after, limit)
-        return self.verified(name, rows), has_more
-
-    def verified(self, name: str, rows: Sequence[Row]) -> list[Row]:
-        """Return rows without the checksum in their last column, or raise `DamageError`."""
         if name in self._tables:
             self._verify(name, [(row[0], row[-1]) for row in rows])
         return [row[:-1] for row in rows]

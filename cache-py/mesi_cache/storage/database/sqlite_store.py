@@ -21,7 +21,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -278,7 +278,8 @@ class SqliteFile:
     def verify_page(self, table: str, after: object, limit: int) -> object:
         """Verify rows that follow the key `after`. Return the next cursor, or None at the end."""
         self._reader.execute("PRAGMA shrink_memory")  # Read the file, not SQLite's page cache.
-        rows, has_more = self.rows.read_page(self._reader, table, after, limit)
+        rows, has_more = row_checksums.read_page(self._reader, table, after, limit)
+        self.rows.verified(table, rows)
         return rows[-1][0] if has_more else None
 
     def load(self, keys: Sequence[str]) -> list[Record | None]:
@@ -373,7 +374,11 @@ class SqliteFile:
     def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the last use of each key for which one is stored."""
         query = "SELECT key, at_us FROM last_uses WHERE typeof(at_us) = 'integer' AND key IN"
-        return dict(self._select(query, keys))
+        last_uses: dict[str, int] = {}
+        for start in range(0, len(keys), _MAX_PARAMETERS):
+            chunk = keys[start : start + _MAX_PARAMETERS]
+            last_uses.update(self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk))
+        return last_uses
 
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
@@ -763,12 +768,6 @@ class SqliteFile:
         self.on_commit(self.commit_count)
         self.size_changes += self._changed_sizes
         self.next_sweep_ms = self._query_next_sweep_ms()
-
-    def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:
-        """Run `query`, which ends with IN, for `values` in chunks, and yield the rows."""
-        for start in range(0, len(values), _MAX_PARAMETERS):
-            chunk = values[start : start + _MAX_PARAMETERS]
-            yield from self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk)
 
     def _query_next_retry_ms(self) -> int:
         return self._count("SELECT coalesce(min(again_ms), 1 << 62) FROM owed")

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.storage.directory.ownership import create_directory, remove_unfinished_files
-from mesi_cache.storage.integrity.damage import LostFileError, set_aside
+from mesi_cache.storage.integrity.damage import set_aside
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
 
@@ -63,11 +63,6 @@ class LockedDirectory:
     def is_lock_lost(self) -> bool:
         """Return whether the directory was emptied, deleted, renamed or unmounted."""
         return self._directory.is_lock_lost()
-
-    def verify_lock(self) -> None:
-        """Raise `LostFileError` if `is_lock_lost` returns True."""
-        if self.is_lock_lost():
-            raise LostFileError(self._directory.path / "lock")
 
     def restore_lock(self) -> None:
         """Create and lock the directory again if its lock file is gone, before `claim`.
