@@ -56,6 +56,7 @@ from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.queries import Queries
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
+from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.storage.integrity.file_watch import watch_files
 from mesi_cache.storage.integrity.scan import scan_forever
 from mesi_cache.storage.main_memory import MainMemory
@@ -385,10 +386,9 @@ class NodeDriver(ClientCalls):
         The node first lets its backups take over, while it still serves. It then rejects new
         requests, finishes those in flight, evicts its lines and saves all logged writes.
         """
-        try:  # After a handover, the others would repair the next start from their own lost files.
-            await self._memory.verify_files(self._data_dir)
-        except OSError as e:
-            log.error("%s", e)
+        # After a handover, peers whose files have vanished too would repair the next start.
+        if self._data_dir.is_lock_lost():
+            log.error("%s", LostFileError(self._memory.directory / "lock"))
             self._executor.halt()
         await self.near_sessions.stop()
         if not self._executor.is_stopping:

@@ -322,7 +322,6 @@ def test_stop_cancels_timers_of_restarted_node(
         await b.call(b.cache.stop())
         callback = Mock()
         monkeypatch.setattr(stopped.machine, "tick", callback)
-        monkeypatch.setattr(stopped, "_wait_for_leases", callback)
         await asyncio.sleep(10)
         callback.assert_not_called()
 
