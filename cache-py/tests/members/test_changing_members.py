@@ -52,11 +52,15 @@ def node(root: Path, node_id: str, port: int, *peers: int, **flags: object) -> C
     )
 
 
-async def start_cluster(workers: Workers, root: Path, count: int = 3) -> list[Worker]:
+async def start_cluster(
+    workers: Workers, root: Path, count: int = 3, **flags: object
+) -> list[Worker]:
     """Start nodes a, b, ... on ports 1, 2, ..., and write `KEYS`."""
     ports = range(1, count + 1)
     started = [
-        await workers.start(node(root, "abcdef"[port - 1], port, *ports), "abcdef"[port - 1])
+        await workers.start(
+            node(root, "abcdef"[port - 1], port, *ports, **flags), "abcdef"[port - 1]
+        )
         for port in ports
     ]
     await wait_connected(*started)
@@ -349,7 +353,8 @@ def test_disk_loss_is_detected_when_empty_node_starts_first(
     workers: Workers, tmp_path: Path, wiped_nodes: str
 ) -> None:
     async def main(loop: StreamLoop) -> None:
-        for member in await start_cluster(workers, tmp_path):
+        # With backups, the empty nodes would wait for a proof instead of continuing.
+        for member in await start_cluster(workers, tmp_path, copies=1):
             await member.call(member.cache.stop())
         for node_id in wiped_nodes:
             shutil.rmtree(tmp_path / node_id)
