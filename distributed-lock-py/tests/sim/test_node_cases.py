@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import ExitStack
 from typing import Any
+from unittest import mock
 
 import aiohttp
 import pytest
 
 from lock_manager.core.raft import AppendReply, RaftCore
+from lock_manager.node import node as node_module
 from lock_manager.vendor.nodekit.invariants import InvariantViolation
-from lock_support.disk_faults import followers, simulated, time_until
+from lock_support.disk_faults import Ledger, followers, simulated, time_until
 from lock_support.simulated_cluster import HTTP_PORT
 from lock_support.simulated_service import SimulatedService
 from lock_support.single_core import make_core
@@ -259,3 +262,20 @@ def test_acknowledgment_before_the_sync_is_a_violation():
     core.state.send(AppendReply(sender=2, to=1, term=1, success=True, match_index=1))
     with pytest.raises(InvariantViolation, match="durable only up to entry 0"):
         core.drain()
+
+
+@pytest.mark.parametrize("all_have_a_backlog", [False, True])
+@simulated()
+async def test_node_campaigns_only_once_it_has_applied_its_backlog(service, all_have_a_backlog):
+    ledger, leader = Ledger(service), service.leader
+    first, second = followers(service)  # The first one would campaign first.
+    with ExitStack() as stack:
+        stack.enter_context(mock.patch.object(node_module, "MAX_CANDIDATE_BACKLOG", 3))
+        for machine in (first, second) if all_have_a_backlog else (first,):
+            stack.enter_context(mock.patch.object(service.cluster.nodes[machine], "_catch_up"))
+        await ledger.acquire(5)
+        await asyncio.sleep(0.1)
+        leader.kill()
+        await asyncio.sleep(0.2)
+        assert service.leader is (None if all_have_a_backlog else second)
+    await ledger.check()

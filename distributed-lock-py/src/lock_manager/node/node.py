@@ -100,6 +100,9 @@ CATCH_UP_BUDGET_S = 0.005
 # How long a follower may postpone applying committed entries while it is appending new ones. No
 # client waits for the result, whereas the leader waits for the acknowledgment.
 FOLLOWER_APPLY_DELAY_S = 0.02
+# A leader cannot serve until it has applied its log, so a node with more unapplied entries leaves
+# the election to the others. Applying them needs no leader, so the node always catches up.
+MAX_CANDIDATE_BACKLOG = 64
 HEALTH_CHECK_INTERVAL_S = 0.1
 # How long a node that was repaired in this run waits to be added again after its removal.
 REMOVAL_GRACE_S = 60.0
@@ -396,7 +399,8 @@ class LockNode:
         self._timer = None
         now_ms = self._now_ms()
         if now_ms >= self._core.next_deadline_ms:
-            self._core.tick(now_ms)
+            has_backlog = self._snapshots.is_reading or len(self._unapplied) > MAX_CANDIDATE_BACKLOG
+            self._core.tick(now_ms, may_campaign=not has_backlog)
             self._record_members()
         elif self._core.is_leader and self._next_deadline_s() > self._loop.time():
             self._set_timer()  # The commit that the timer was watching has completed.

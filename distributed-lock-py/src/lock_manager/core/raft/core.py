@@ -115,8 +115,11 @@ class RaftCore:
         ):
             state.bootstrap_state = None
 
-    def tick(self, now_ms: int) -> None:
-        """Handle expired timers: elections, heartbeats, CheckQuorum and transfer timeouts."""
+    def tick(self, now_ms: int, *, may_campaign: bool = True) -> None:
+        """Handle expired timers: elections, heartbeats, CheckQuorum and transfer timeouts.
+
+        Without `may_campaign`, an election that is due is postponed by one heartbeat interval.
+        """
         state = self.state
         self._advance_clock(now_ms)
         leader_state = state.leader_state
@@ -126,7 +129,10 @@ class RaftCore:
             return
         if leader_state is None:
             if state.now_ms >= state.campaign_deadline:
-                election.campaign(state)
+                if may_campaign:
+                    election.campaign(state)
+                else:
+                    state.election_deadline = state.now_ms + state.config.heartbeat_ms
             return
         if state.config.check_quorum and self._has_lost_quorum(leader_state):
             roles.step_down(state, RoleEvent.LOSE_QUORUM, "lost contact with the majority")
