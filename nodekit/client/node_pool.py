@@ -129,7 +129,8 @@ class NodePool:
 
     def _try_send(self, exchange: Exchange, now_s: float) -> bool:
         lane, multiplexer = exchange.lane, self._multiplexer
-        share = self._share(exchange.is_shareable) if self._longest_queues and lane is _CALL else 1
+        longest = self._longest_queues.get((lane, exchange.is_shareable))
+        share = self._share(exchange, len(longest)) if longest and lane is _CALL else 1.0
         busy = self._busy.get(lane, 0)
         is_full = busy and (
             busy >= self._limit(lane) * share
@@ -154,10 +155,9 @@ class NodePool:
         self._send_plainly(exchange, now_s)
         return True
 
-    def _share(self, is_shareable: bool) -> float:
-        """Return the fraction of their limit that the ordinary calls may use. It is above 0."""
-        length = len(self._queues.get((_CALL, is_shareable), ())) + 1
-        return length / max(length, len(self._longest_queues.get((_CALL, is_shareable), ())))
+    def _share(self, call: Exchange, longest: int) -> float:
+        """Return the fraction of its limit that a call's queue may use. `longest` is a length."""
+        return min(1.0, (len(self._queues.get((_CALL, call.is_shareable), ())) + 1) / longest)
 
     def _limit(self, lane: Lane) -> float:
         if lane is _CALL:
