@@ -153,3 +153,10 @@ def test_installer_rejects_a_python_that_the_unit_cannot_see(
     assert result.returncode == 2  # The missing source ends the other cases.
     assert (f"cannot run {real_path}" in result.stderr) == is_hidden
     assert (f"delete {tmp_path}/node" in result.stderr) == (is_hidden and is_installed)
+
+
+def test_cache_nodes_get_a_storage_limit(tmp_path):
+    assert init("cache", tmp_path / "setup", "host1", "host2").exit_code == 0
+    node = tmp_path / "setup" / "node2"
+    assert "--store_bytes=500000000" in read_arguments(node)
+    assert read_environment(node)["MESI_CACHE_STORE_BYTES"] == "500000000"

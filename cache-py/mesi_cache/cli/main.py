@@ -40,7 +40,7 @@ main = commands.create_program(
 )
 doctor.add_to(main)
 members.add_to(main, CacheMembers)
-init_command.add_to(main)
+init_command.add_to(main, store_bytes="500000000")
 token_commands.add_to(main)
 
 
