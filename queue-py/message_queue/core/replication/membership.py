@@ -55,6 +55,11 @@ MAX_LEARNER_LAG = 512
 """A learner that lacks at most this many records is ready. The next seal supplies the rest."""
 RELEASE_INTERVAL_MS = 1_000
 MAX_TRANSFERS_PER_ROUND = 8
+PUTS_PER_TRANSFER = 2_000
+"""A partition counts as one more transfer for each such number of held puts.
+
+Its clients wait while the successor restores it, and so also for the others of the same round.
+"""
 RING_KEY = "ring"
 _decoder = msgspec.msgpack.Decoder(Membership)
 _encoder = msgspec.msgpack.Encoder()
@@ -113,7 +118,7 @@ class Rebalancer:
                     and follower.match >= leadership.committed
                 ):
                     replica.transfer(node)
-                    transfers += 1
+                    transfers += 1 + len(replica.state.held) // PUTS_PER_TRANSFER
                     break
             if transfers >= MAX_TRANSFERS_PER_ROUND:
                 return
