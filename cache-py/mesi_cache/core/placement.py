@@ -59,7 +59,7 @@ class Placement:
         """
         if not 1 < len(self.members) <= MAX_MEMBERS_TO_GROUP:
             return list(filter(key_filter, keys))
-        # One wide integer mixes the hashes of all keys at once. Each hash has a lane of 128 bits,
+        # One wide integer mixes the hashes of all keys together. Each hash has a lane of 128 bits,
         # so that a product cannot overflow into the next one.
         lanes = Struct(">" + "8xQ" * len(keys))
         hashes = [blake2b(key.encode(), digest_size=8).digest() for key in keys]

@@ -397,9 +397,9 @@ class MemoryStore:
             if not is_needed():
                 return
             page = keys[start : start + PAGE_SIZE]
-            kept = {*select(page)}
+            selected = {*select(page)}
             for key in page:
-                if key not in kept and self._records.pop(key, None) is not None:
+                if key not in selected and self._records.pop(key, None) is not None:
                     self._tombstones.pop(key, None)
                     self._last_uses.pop(key, None)
                     self._size_changes.append((key, None))

@@ -37,6 +37,8 @@ def count_events(root: Path, key_count: int) -> dict[str, Work]:
             with count_work() as results["restart"]:
                 hosts[2].start()
                 await cluster.until_healthy()
+            sample = dict(list(values.items())[:: MISSED_SHARE // 2])
+            assert await cache.get_many(sample) == sample
             hosts[2].erase()
             with count_work() as results["failover"]:
                 await cluster.until_healthy(hosts[:2])
@@ -46,7 +48,6 @@ def count_events(root: Path, key_count: int) -> dict[str, Work]:
             with count_work() as results["new member"]:
                 cluster.join()
                 await cluster.until_healthy()
-            sample = dict(list(values.items())[:: MISSED_SHARE // 2])
             assert await cache.get_many(sample) == sample
         return results
 

@@ -579,8 +579,8 @@ class SqliteFile:
         """Delete unwanted keys from one page of `table`. Return the next cursor, if any."""
         query = f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?"  # noqa: S608 - constants
         rows = self._writer.execute(query, (after, SWEEP_BATCH_SIZE)).fetchall()
-        kept = {*select([key for (key,) in rows])}
-        unwanted = [row for row in rows if row[0] not in kept]
+        selected = {*select([key for (key,) in rows])}
+        unwanted = [row for row in rows if row[0] not in selected]
         if unwanted:
             with self._transaction():
                 statement = f"DELETE FROM {table} WHERE key IN (VALUES {{}})"  # noqa: S608 - constants
@@ -601,8 +601,8 @@ class SqliteFile:
         decode = msgspec.msgpack.Decoder(Outcome).decode
         rows = row_checksums.read_table(self._writer, "retries")
         keys = {name: decode(outcome).key for name, _, _, outcome in rows}
-        kept = {*select([*keys.values()])}
-        unwanted = [(name,) for name, key in keys.items() if key not in kept]
+        selected = {*select([*keys.values()])}
+        unwanted = [(name,) for name, key in keys.items() if key not in selected]
         if unwanted:
             with self._transaction():
                 self._writer.executemany("DELETE FROM retries WHERE name = ?", unwanted)
