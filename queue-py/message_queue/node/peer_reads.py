@@ -66,10 +66,10 @@ class PeerReader:
         unreadable: list[tuple[int, int, int]] = []
         size = 0
         # Single produces leave a span for each record, so a batch must extend across spans.
-        wanted = (
+        unread = (
             (epoch, seq) for epoch, first, last in request.wanted for seq in range(first, last + 1)
         )
-        while size < request.max_bytes and (lsns := list(islice(wanted, READ_BATCH_SIZE))):
+        while size < request.max_bytes and (lsns := list(islice(unread, READ_BATCH_SIZE))):
             bodies, damaged = await self._store.read(request.partition, lsns)
             copies += [Copy(*body) for body in bodies]
             unreadable += [(epoch, seq, seq) for epoch, seq in damaged]

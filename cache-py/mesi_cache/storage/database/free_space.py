@@ -42,7 +42,7 @@ class DiskSpace(NamedTuple):
 
     @property
     def growth_bytes(self) -> int:
-        """How much the database may grow before the disk is nearly full. It can be negative."""
+        """The database's possible growth until the disk is nearly full. It can be negative."""
         available_bytes = self.used_bytes + self.reusable_bytes + self.free_bytes - MIN_FREE_BYTES
         allowed_bytes = available_bytes - min(available_bytes // 3, MAX_MARGIN_BYTES)
         # If another program has filled the disk, emptying a small database would not free it.

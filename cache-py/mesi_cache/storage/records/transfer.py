@@ -112,7 +112,7 @@ class KeyTransfer:
                 self._read_cache.clear()
 
     async def truncate(self, is_needed: Callable[[], bool]) -> None:
-        """Delete all records in SQLite at once, ahead of a `keep_only` that keeps no key."""
+        """Delete all records in one transaction, ahead of a `keep_only` that keeps no key."""
         async with self._lock:
             if is_needed() and isinstance(self._store, FileStore):
                 await self._retry(self._store.truncate)
