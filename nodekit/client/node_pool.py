@@ -31,13 +31,16 @@ if sys.platform != "win32":
     import resource
 
 CALL_CONNECTIONS = 256  # For the ordinary calls to all nodes together.
+MIN_CALL_CONNECTIONS = 64  # The same limit in a process that has few descriptors.
 MIN_CONNECTIONS = 4  # The lowest limit for one lane of one node.
 # A request that must not be repeated would fail whenever the shared connection does. It therefore
 # shares one only if it would otherwise be queued, or if its lane uses this many plain connections.
 BURST_CONNECTIONS = 32
 URGENT_CONNECTIONS = 16
 MAX_WAIT_CONNECTIONS = 1024
-DESCRIPTOR_DIVISOR = 4  # Calls and waits may each use this fraction of the process's descriptors.
+# The fractions of the process's descriptors for calls and for waits. A burst's connections stay
+# open afterward, and the process may have several clients and many sockets of its own.
+CALL_DESCRIPTOR_DIVISOR, WAIT_DESCRIPTOR_DIVISOR = 16, 4
 # Handshakes are expensive for the node. A lane therefore opens only this many connections at a
 # time, or as many as it already uses.
 MAX_CONNECTING = 8
@@ -81,7 +84,9 @@ class NodePool:
         self._spawn = spawn
         self._node_count = node_count
         self._longest_queues = longest_queues
-        self._call_connections = _fit_descriptors(CALL_CONNECTIONS)
+        self._call_connections = min(
+            CALL_CONNECTIONS, max(MIN_CALL_CONNECTIONS, _descriptors() / CALL_DESCRIPTOR_DIVISOR)
+        )
         self._loop = asyncio.get_running_loop()
         self._multiplexer = Multiplexer(node, clock, spawn, self.submit, self._schedule_dispatch)
         self._idle: deque[PlainConnection] = deque()  # Least recently used first.
@@ -163,7 +168,7 @@ class NodePool:
         if lane is _CALL:
             return max(MIN_CONNECTIONS, self._call_connections // self._node_count())
         if lane is Lane.WAIT:  # This limit is generous, because the requests beyond it take turns.
-            return _fit_descriptors(MAX_WAIT_CONNECTIONS)
+            return min(MAX_WAIT_CONNECTIONS, _descriptors() / WAIT_DESCRIPTOR_DIVISOR)
         # The monitor limits the probes, and the application decides how many streams it opens.
         return URGENT_CONNECTIONS if lane in URGENT_LANES else math.inf
 
@@ -253,14 +258,12 @@ class NodePool:
         self._schedule_dispatch()
 
 
-def _fit_descriptors(connections: int) -> int:
-    """Reduce a number of connections to what the process's limit on descriptors allows."""
+def _descriptors() -> float:
+    """Return the process's limit on open descriptors."""
     if sys.platform == "win32":
-        return connections
+        return math.inf
     descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if descriptors == resource.RLIM_INFINITY:
-        return connections
-    return min(connections, descriptors // DESCRIPTOR_DIVISOR)
+    return math.inf if descriptors == resource.RLIM_INFINITY else descriptors
 
 
 def _closed_error() -> OSError:

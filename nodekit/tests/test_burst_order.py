@@ -69,7 +69,7 @@ async def write(group, number, size, safety=Safety.ONCE, url=None):
 @pytest.fixture(autouse=True)
 def low_limits(monkeypatch):
     """Let a few hundred calls fill the queues."""
-    monkeypatch.setattr(node_pool, "DESCRIPTOR_DIVISOR", 1)
+    monkeypatch.setattr(node_pool, "_descriptors", lambda: 4096)
     monkeypatch.setattr(node_pool, "CALL_CONNECTIONS", 64)
     monkeypatch.setattr(multiplexed, "MAX_CALLS_IN_FLIGHT", 32)
 
@@ -118,13 +118,25 @@ def test_calls_to_other_nodes_do_not_starve_the_queue_of_the_first(size, node_co
 @pytest.mark.parametrize(("size", "count"), [("small", 3000), ("large", 1500)])
 def test_burst_to_slow_nodes_is_not_limited_by_connections(size, count, monkeypatch):
     monkeypatch.undo()
-    monkeypatch.setattr(node_pool, "DESCRIPTOR_DIVISOR", 1)
+    monkeypatch.setattr(node_pool, "_descriptors", lambda: 4096)
 
     async def main(loop):
         loop.net.delay_ms = 0.01, 0.01
         group = await Nodes(1, rate=10_000, delay_s=0.3).start()
         durations_s = await asyncio.gather(*(write(group, n, size) for n in range(count)))
         assert max(durations_s) <= 2.5
+
+    run_streaming(main, Random(1))
+
+
+def test_burst_leaves_most_of_the_usual_descriptors_to_the_program(monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr(node_pool, "_descriptors", lambda: 1024)
+
+    async def main(loop):
+        group = await Nodes(1, rate=10_000, delay_s=0.1).start()
+        await asyncio.gather(*(write(group, number, "large") for number in range(300)))
+        assert len(loop.net.connections) == 64
 
     run_streaming(main, Random(1))
 

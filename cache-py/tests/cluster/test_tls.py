@@ -81,10 +81,15 @@ async def test_tls_cluster_works_and_rejects_untrusted_peer(tmp_path: Path) -> N
 
     secret = {"CLUSTER_SECRET": "test secret"}
     async with (
-        Cluster(argv, 3, root=tmp_path, scheme="https", env=secret) as cluster,
+        Cluster(
+            argv, 3, root=tmp_path, scheme="https", env=secret, ready_path="/healthz"
+        ) as cluster,
         cluster.client(0) as a,
         cluster.client(1) as b,
+        cluster.client(2) as rejected,
     ):
+        for index in (0, 1):
+            await cluster.nodes[index].wait_url(cluster.url(index, "/readyz"), tls=cluster.tls)
 
         async def peers(client: HttpClient) -> list[str]:
             return list((await json_of(client.get("/status")))["peers_connected"])
@@ -110,6 +115,7 @@ async def test_tls_cluster_works_and_rejects_untrusted_peer(tmp_path: Path) -> N
             assert (await json_of((b, a)[number % 2].get(f"/read?key={key}")))["value"] == number
         assert await peers(a) == [cluster.url(1)]
         assert await peers(b) == [cluster.url(0)]
+        assert (await rejected.get("/readyz")).status == 503
         plain = HttpClient.from_url(cluster.url(0).replace("https", "http"))
         async with plain:
             assert isinstance(await plain.get("/healthz"), NoReply)
