@@ -22,6 +22,6 @@ STEP_COUNT = 120
 async def test_store_agrees_with_the_model(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    # The lockout after failed logins is not part of the model.
-    monkeypatch.setattr(login, "MAX_INVALID", STEP_COUNT)
+    # The delay after failed logins is not part of the model.
+    monkeypatch.setattr(login, "THROTTLE_DELAY_S", 0)
     await Comparison(pair, seed).run(STEP_COUNT)

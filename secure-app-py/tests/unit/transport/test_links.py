@@ -227,9 +227,11 @@ async def test_third_node_does_not_displace_link(certs: Path) -> None:
 
 
 async def test_certificate_issued_by_pinned_one_is_rejected(certs: Path) -> None:
-    signed_by_a = ("-subj", "/CN=child", "-CA", f"{certs}/a.crt", "-CAkey", f"{certs}/a.key")
-    make_openssl_certificate(certs, "child", *signed_by_a)
-    async with Endpoint(certs, "b", ("a",)) as node, Endpoint(certs, "child", ("b",)) as child:
+    # Like those that release 0.5.0 generated, this certificate can sign others.
+    make_openssl_certificate(certs, "ca", "-subj", "/CN=ca")
+    signed = ("-subj", "/CN=child", "-CA", f"{certs}/ca.crt", "-CAkey", f"{certs}/ca.key")
+    make_openssl_certificate(certs, "child", *signed)
+    async with Endpoint(certs, "b", ("ca",)) as node, Endpoint(certs, "child", ("b",)) as child:
         node.links.dial(child.url)
         await node.wait_for_reason(f"cannot trust {child.url}: it is not one of the pinned")
         node.links.dial(None)
