@@ -52,8 +52,9 @@ SECURITY_HEADERS = (
 )
 # These errors reveal stored data, so they carry the same `X-Replication` header as a read.
 _REVEALING_STATUSES = (404, 409, 412)
-# How msgspec and the handlers describe a value that is too large, in a response with status 400.
-_EXCEEDED_LIMIT = re.compile(rb"<= \d|at most|not exceed")
+# How the handlers describe a value that is too large, in a response with status 400. `log_refusal`
+# covers the details that start with "Expected".
+_EXCEEDED_LIMIT = re.compile(rb'^(?!.*:"Expected ).*(?:<= \d|at most|not exceed)')
 CONTEXT_KEY = web.RequestKey("context", RequestContext)
 _UNKNOWN_ROUTE = Route("*", "", lambda _: Response(b""), "", is_public=True, action="unknown")
 
