@@ -9,32 +9,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-from testkit.releases import RELEASES
-
 ROOT = Path(__file__).parents[2]
 WORK_DIR = ROOT / ".run/callers"
-TESTS = "distributed-lock-py/tests/cluster"
-# The first release that had each file. A file runs in every release in which it differs from today.
-FIRST_VERSIONS = {
-    "test_lock_objects.py": "0.3.0",
-    "test_callers.py": "0.4.0",
-    "test_owners.py": "0.5.0",
-}
-# In 0.3.0, two generators that were started with `next` shared a hold. 0.4.0 forbids that.
-CONFLICTING_TEST = "test_interleaved_blocks_in_one_thread_end_their_own_holds"
-CONFLICT = f"{RELEASES['0.3.0']} and {CONFLICTING_TEST} and options1"
-
-
-def collect_files():
-    files = [ROOT / TESTS / name for name in FIRST_VERSIONS]
-    for name, first_version in FIRST_VERSIONS.items():
-        for commit in list(RELEASES.values())[list(RELEASES).index(first_version) :]:
-            source = subprocess.check_output(["git", "show", f"{commit}:{TESTS}/{name}"], cwd=ROOT)
-            if source != (ROOT / TESTS / name).read_bytes():
-                files.append(WORK_DIR / name.replace(".py", f"_{commit}.py"))
-                files[-1].write_bytes(source)
-    (WORK_DIR / "conftest.py").write_bytes((ROOT / TESTS / "conftest.py").read_bytes())
-    return files
+# The tests whose results depend on the interpreter's frames and bytecode.
+CALLER_TESTS = [
+    f"distributed-lock-py/tests/cluster/test_{name}.py"
+    for name in ("lock_objects", "callers", "owners")
+]
 
 
 def prepare_environment(uv, python):
@@ -52,7 +33,7 @@ def prepare_environment(uv, python):
 def main(uv, *pythons):
     WORK_DIR.mkdir(parents=True, exist_ok=True)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    pytest = ["-m", "pytest", "-q", "--tb=short", "-k", f"not ({CONFLICT})", *collect_files()]
+    tests = ["-m", "scripts.tests.released_callers", *CALLER_TESTS]
     has_failed = False
     for python in pythons:
         interpreter = prepare_environment(uv, python)
@@ -60,7 +41,7 @@ def main(uv, *pythons):
         coverage = ["-m", "coverage", "run", f"--data-file={data_file}"]
         for label, prefix in (("without", []), ("with", coverage)):
             print(f"Python {python} {label} coverage", flush=True)
-            has_failed |= bool(subprocess.call([interpreter, *prefix, *pytest], cwd=ROOT))
+            has_failed |= bool(subprocess.call([interpreter, *prefix, *tests], cwd=ROOT))
     return int(has_failed)
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit import releases
-from testkit.cluster import Cluster, NodeView, Reply, until
+from testkit.cluster import Cluster, NodeProcess, NodeView, Reply, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.services import LAYOUTS, TOKEN
 from testkit.releases import RELEASES
@@ -112,6 +112,12 @@ async def run_python(*arguments: str | Path, cwd: Path, env: dict[str, str]) -> 
     )
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
+
+
+def start_recipe(recipe: Path, *arguments: str, cwd: Path, env: dict[str, str]) -> NodeProcess:
+    """Return a context manager that runs a recipe that does not exit by itself."""
+    argv = [sys.executable, str(recipe), *arguments]
+    return NodeProcess(recipe.name, argv, log=cwd / "recipe.log", cwd=cwd, env=env)
 
 
 async def send(

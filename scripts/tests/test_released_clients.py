@@ -19,9 +19,10 @@ from scripts.tests.releases import (
     run_python,
     send,
     service_cluster,
+    start_recipe,
     versions_since,
 )
-from testkit.cluster import Cluster, NodeProcess, free_port
+from testkit.cluster import Cluster, free_port
 from testkit.releases import LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -102,22 +103,6 @@ async def test_embedded_node_program_of_the_first_release(tmp_path):
             "{'user': 7} {'user': 7}",
             "{'user': 7} [7, 7]",
         ]
-
-
-def start_recipe(recipe: Path, *arguments: str, cwd: Path, env: dict[str, str]) -> NodeProcess:
-    """Return a context manager that runs a recipe that does not exit by itself."""
-    argv = [sys.executable, str(recipe), *arguments]
-    return NodeProcess(recipe.name, argv, log=cwd / "recipe.log", cwd=cwd, env=env)
-
-
-@each_release_with_recipes
-async def test_lock_recipes(version, clusters, tmp_path):
-    environment = client_environment("lock", clusters["lock"], None)
-    migration = released_file(version, "recipes/migration.py")
-    assert "2 migrations" in await run_python(migration, "shop.db", cwd=tmp_path, env=environment)
-    scheduler = released_file(version, "recipes/one_scheduler.py")
-    with start_recipe(scheduler, cwd=tmp_path, env=environment) as process:
-        await process.wait_log("schedules, turn" if version == "0.2.0" else "is running jobs")
 
 
 @each_release_with_recipes

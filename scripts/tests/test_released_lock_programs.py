@@ -1,0 +1,73 @@
+"""The lock programs in each release's manuals and recipes work with the current client."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from scripts.tests.manual_pages import code_blocks, matches_example
+from scripts.tests.releases import (
+    client_environment,
+    main_file_of,
+    released_file,
+    run_python,
+    service_cluster,
+    start_recipe,
+    versions_since,
+)
+from testkit.cluster import Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+# The output of each page's lock programs.
+OUTPUTS = {
+    "README.md": ["only one process runs this, with fencing token …"],
+    "distributed-lock-py/README.md": ["writing with fencing token …"],
+    "distributed-lock-py/docs/python.md": [
+        "write with fencing token …",
+        "both are held",
+        "fencing token …",
+        "shipping 42",
+        "the leader is http://10.0.0.7:9000",
+        "no leader",
+    ],
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = service_cluster("lock", main_file_of("lock"), tmp_path_factory.mktemp("lock"))
+    try:
+        cluster.prepare()
+        asyncio.run(cluster.start_all())
+        yield cluster
+    finally:
+        cluster.close()
+
+
+def lock_program(version: str, page: str) -> str:
+    """Return the blocks of a released page that import the lock client, joined into one program."""
+    blocks = code_blocks(str(released_file(version, page)))
+    return "\n".join(block.text for block in blocks if "from lock_manager" in block.text)
+
+
+@pytest.mark.parametrize("page", OUTPUTS)
+async def test_documented_programs(page, cluster, tmp_path):
+    environment = client_environment("lock", cluster, None)
+    for program in {lock_program(version, page) for version in versions_since("0.3.0")}:
+        code = re.sub(r"127\.0\.0\.1:800(\d)\b", lambda port: cluster.urls[int(port[1])], program)
+        output = await run_python("-c", code, cwd=tmp_path, env=environment)
+        assert matches_example(output, "\n".join(OUTPUTS[page])), output
+
+
+@pytest.mark.parametrize("version", versions_since("0.2.0"))
+async def test_recipes(version, cluster, tmp_path):
+    environment = client_environment("lock", cluster, None)
+    migration = released_file(version, "recipes/migration.py")
+    assert "2 migrations" in await run_python(migration, "shop.db", cwd=tmp_path, env=environment)
+    scheduler = released_file(version, "recipes/one_scheduler.py")
+    with start_recipe(scheduler, cwd=tmp_path, env=environment) as process:
+        await process.wait_log("schedules, turn" if version == "0.2.0" else "is running jobs")
