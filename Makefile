@@ -107,9 +107,9 @@ coverage: full-environment ## Measure branch coverage, also in nodes and command
 	.venv/bin/python -m coverage report
 	.venv/bin/python -m coverage html
 
-callers: ## Run the lock client's caller tests of all releases, also under coverage: [PYTHONS="3.11 /path/to/python3.14"]
+callers: ## Run the lock client's caller tests of all releases, also under coverage: [PYTHONS="3.11 /path/to/python3.15"]
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
-	.run/uv/bin/python -m scripts.tests.caller_matrix .run/uv/bin/uv $(or $(PYTHONS),3.11 3.12 3.13 3.14)
+	.run/uv/bin/python -m scripts.tests.caller_matrix .run/uv/bin/uv $(or $(PYTHONS),3.11 3.12 3.13 3.14 3.15)
 
 sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [ARGS="--seeds 500"]
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)

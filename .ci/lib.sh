@@ -21,7 +21,7 @@ unset PYTHONDONTWRITEBYTECODE
 FULL_REQUIREMENTS=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit/requirements-full.txt)
 OLDEST_PYTHON=3.11
 # shellcheck disable=SC2034  # Used by the scripts that source this file.
-NEWEST_PYTHON=3.14
+NEWEST_PYTHON=3.15
 background_pid=""
 
 # timed COMMAND...: run a command and print its duration.

@@ -18,7 +18,7 @@ from pathlib import Path
 from processes import echo, exclusive_lock
 
 MIN_PYTHON = (3, 11)
-NEWEST_TESTED_PYTHON = (3, 14)
+NEWEST_TESTED_PYTHON = (3, 15)
 
 
 def interpreter_path(directory: Path) -> Path:
@@ -94,7 +94,8 @@ def main(argv: list[str]) -> None:
     if len(argv) < 2:
         raise SystemExit(__doc__)
     if sys.version_info[:2] > NEWEST_TESTED_PYTHON:
-        echo(f"note: Python {sys.version.split()[0]} is newer than 3.14, the newest tested version")
+        current, newest = sys.version.split()[0], ".".join(map(str, NEWEST_TESTED_PYTHON))
+        echo(f"note: Python {current} is newer than {newest}, the newest tested version")
     prepare(Path(argv[0]), [Path(argument) for argument in argv[1:]])
 
 

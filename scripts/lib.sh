@@ -56,7 +56,7 @@ parse_arguments() {
 # environments. If PYTHON is set, no other interpreter is tried.
 find_python() {
   local candidate verdict candidates_tried=""
-  for candidate in ${PYTHON:+"$PYTHON"} python3 python3.14 python3.13 python3.12 python3.11 python; do
+  for candidate in ${PYTHON:+"$PYTHON"} python3 python3.15 python3.14 python3.13 python3.12 python3.11 python; do
     command -v "$candidate" >/dev/null 2>&1 || [ "$candidate" = "${PYTHON:-}" ] || continue
     verdict=$("$candidate" -c 'import sys
 verdict = "ok"

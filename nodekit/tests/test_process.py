@@ -104,16 +104,17 @@ def test_config_error_prints_one_line_and_exits_with_2(capsys: pytest.CaptureFix
         (1024, 1 << 20, 1 << 16, 49152),
         (1024, 1024, None, 768),  # None means that the limit is left unchanged.
         (1 << 17, 1 << 17, None, 98304),
-        (256, -1, 1 << 16, 49152),  # -1 is RLIM_INFINITY on Linux.
+        (256, None, 1 << 16, 49152),  # There is no hard limit.
     ],
 )
 def test_descriptor_limit_is_raised_with_a_reserve(
     soft: int,
-    hard: int,
+    hard: int | None,
     requested: int | None,
     max_connections: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    hard = hard or pytest.importorskip("resource").RLIM_INFINITY
     limits_set: list[int] = []
     monkeypatch.setattr("resource.getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr("resource.setrlimit", lambda _, limits: limits_set.append(limits[0]))

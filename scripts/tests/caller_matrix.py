@@ -7,6 +7,7 @@ interpreters to use. Each of them runs the tests of the current client with and 
 import os
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -19,10 +20,11 @@ CALLER_TESTS = [
 
 
 def prepare_environment(uv, python):
-    """Return the interpreter of an environment. uv looks for a version that pyenv lacks."""
+    """Return the interpreter of an environment. uv looks for a version that pyenv and CI lack."""
     environment = WORK_DIR / Path(python).name
     if not Path(python).exists():
-        python = next(Path.home().glob(f".pyenv/versions/{python}.*/bin/python3"), python)
+        from_pyenv = Path.home().glob(f".pyenv/versions/{python}.*/bin/python3")
+        python = next(chain(from_pyenv, ROOT.glob(f".run/python{python}/bin/python3")), python)
     options = ["--no-project", "--allow-existing", "--no-python-downloads"]
     subprocess.run([uv, "-q", "venv", *options, "--python", python, environment], check=True)
     files = ["-r", "distributed-lock-py/requirements.txt", "-r", "testkit/requirements-callers.txt"]
