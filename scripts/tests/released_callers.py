@@ -62,6 +62,9 @@ EXCLUSIONS = {
     "0.4.0/sim/test_client_cases.py::test_delayed_acquire_has_no_effect_after_abort": (
         "The server's LockNode.submit no longer exists. 0.5.0 has the same test."
     ),
+    "0.5.0/sim/test_client_cases.py::test_redirect_from_remote_node_to_loopback_is_not_followed": (
+        "The test cuts the application off, and expects its background thread to send the acquire."
+    ),
     "0.5.0/sim/test_client_sessions.py::test_sessions_wait_for_the_upgrade_of_all_members": (
         "The server's handshake.RULES_VERSION no longer exists. The test imitates nodes of 0.4.0."
     ),

@@ -42,7 +42,7 @@ from lock_manager.client.base import BaseClient, SpecSource
 from lock_manager.client.blocking_locks import Lock, LockHandle
 from lock_manager.client.blocking_session import BlockingSession
 from lock_manager.client.identity import derive_client_id
-from lock_manager.client.owners import Caller, calling_frame
+from lock_manager.client.ownership import Caller, calling_frame
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
 from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline

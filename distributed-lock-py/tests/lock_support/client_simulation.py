@@ -245,7 +245,7 @@ class ClientSimulation:
             (name, claim.client_id)
             for client_session in self.sessions
             for claim in client_session.unsettled
-            if claim.abandoned and claim.spec.options.ttl_ms is None
+            if claim.is_released and claim.spec.options.ttl_ms is None
             for name in claim.spec.names
         }
         for name, holders in list(remaining.items()):

@@ -9,7 +9,6 @@ from typing import Any
 from unittest import mock
 
 from lock_manager.client import leases, lock_client, protocol
-from lock_manager.client.background import CallbackQueue
 from testkit.sim.streams import StreamLoop
 from testkit.sim.virtual_loop import Process, current_process
 
@@ -30,7 +29,6 @@ class SimulatedThread:
         self._process = self._loop.process(
             f"{application.name if application else 'test'}'s thread"
         )
-        self._calls = CallbackQueue(self._loop, self._process.context)
         if application is not None:
             THREADS.setdefault(application, []).append(self._process)
 
@@ -39,7 +37,7 @@ class SimulatedThread:
         return asyncio.get_running_loop().time()
 
     def call_soon(self, function: Callable[..., object], *args: Any) -> None:
-        self._calls.call_soon(function, *args)
+        self._loop.call_soon(function, *args, context=self._process.context)
 
     def stop(self) -> None:
         self._loop.call_soon(self._process.kill)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from contextvars import Context
 from pathlib import Path
 from random import Random
@@ -313,6 +313,28 @@ def test_cycle_among_the_tasks_of_one_client_has_one_victim() -> None:
     simulate(main)
 
 
+@pytest.mark.parametrize("uses_one_client", [False, True])
+def test_caller_with_many_locks_waits_and_is_part_of_cycles(uses_one_client: bool) -> None:
+    async def use_pair_among_many(client: LockClient, first: str, second: str) -> None:
+        async with AsyncExitStack() as stack:
+            for number in range(40):
+                await stack.enter_async_context(client.lock(f"{first}{number}"))
+            await both_hold.wait()
+            await use_lock(client, f"{second}7", wait=600)
+
+    async def main(service: SimulatedService) -> None:
+        async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
+            results = await asyncio.gather(
+                use_pair_among_many(ann, "a", "b"),
+                use_pair_among_many(ann if uses_one_client else bob, "b", "a"),
+                return_exceptions=True,
+            )
+            assert [type(error) for error in results if error] == [DeadlockDetected]
+
+    both_hold = asyncio.Barrier(2)
+    simulate(main)
+
+
 def test_one_request_withdraws_each_wait(monkeypatch) -> None:
     received, submit = [], NodeService.submit
 
@@ -390,6 +412,27 @@ def test_lease_is_renewed_while_event_loop_is_blocked() -> None:
             assert service.holders("a") == [client.client_id]
         await asyncio.sleep(30)
         assert not held.lost  # A released lock is not lost.
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("blocks", [1, 2])
+def test_grant_is_renewed_until_a_blocked_event_loop_reads_it(blocks: int) -> None:
+    async def main(service: SimulatedService) -> None:
+        program, loop = current_process(), service.loop
+        assert program is not None
+        await service.cluster.call("/acquire", {"lock_name": "a", "client_id": "ann"})
+        async with LockClient(service.urls) as client:
+            waiting = asyncio.create_task(use_lock(client, "a", 2.0, ttl_ms=1_000))
+            await asyncio.sleep(0.3)
+            loop.net.delay_ms_by_port[HTTP_PORT] = (20, 20)
+            loop.call_later(0.5, service.force_release, "a", context=Context())
+            for _ in range(blocks):  # The second block delays the response to the renewal.
+                program.pause()
+                loop.call_later(30, program.resume, context=Context())
+                await asyncio.sleep(30.01)
+                assert service.holders("a") == [client.client_id]
+            assert await waiting
 
     simulate(main)
 
@@ -475,12 +518,15 @@ def test_redirect_from_remote_node_to_loopback_is_not_followed() -> None:
             token = {"lock_name": "a", "fencing_token": 1, "expires_in_ms": 10_000}
             return web.json_response({"status": "acquired", **token})
 
-        runner = web.ServerRunner(web.Server(grant), handle_signals=False)
-        await runner.setup()
-        for number in (1, 2, 3):
-            await web.TCPSite(runner, "127.0.0.1", 8000 + number).start()
-            # On a node's own machine, these ports belong to that node's cluster.
-            service.loop.net.blackhole_between(f"node{number}", "program")
+        async def serve() -> None:
+            runner = web.ServerRunner(web.Server(grant), handle_signals=False)
+            await runner.setup()
+            for number in (1, 2, 3):
+                await web.TCPSite(runner, "127.0.0.1", 8000 + number).start()
+                # On a node's own machine, these ports belong to that node's cluster.
+                service.loop.net.blackhole_between(f"node{number}", "unrelated")
+
+        await service.loop.process("unrelated").spawn(serve())
         async with LockClient(service.urls) as client, client.lock("a"):
             assert service.holders("a") == [client.client_id]
 

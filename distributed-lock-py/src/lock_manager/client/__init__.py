@@ -21,10 +21,11 @@ request was sent, so it never considers a lease valid for longer than the cluste
 Tasks that share a `LockClient` acquire an exclusive lock one after another. For a shared lock or a
 semaphore, each task gets its own hold.
 
-A request passes through `lock_client` and `locks` (the public API), `session` (local mutexes and
-cancellation), `protocol` (acquire, renew and release) and `cluster` (retries). The layers from
-`session` down run in a background thread. The blocking client replaces the upper layers with
-`blocking_locks` and `blocking_session`.
+A request passes through `lock_client` and `locks` (the public API), `ownership` (reentry),
+`session` (local mutexes and cancellation), `protocol` (acquire, renew and release) and `cluster`
+(retries), all on the caller's event loop. `renewal`, `cleanups` and `watchdog` run in the
+background thread. The blocking client replaces the upper layers with `blocking_locks` and
+`blocking_session`.
 """
 
 from lock_manager.client.errors import (

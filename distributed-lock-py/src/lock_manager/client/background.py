@@ -1,20 +1,22 @@
-"""The asyncio client's background thread, and communication with the application's event loops.
+"""The background thread, and its communication with the application's threads and event loops.
 
-Connections and lease renewals run in a thread with its own event loop. They therefore keep working
-if the application blocks its loop with `time.sleep`, or calls `asyncio.run` twice.
+Lease renewals and cleanups run in a thread with its own event loop. They therefore keep working if
+the application blocks its loop with `time.sleep`, or calls `asyncio.run` twice.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
-from contextvars import Context, copy_context
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
 from typing import Any
 
 from lock_manager.client.leases import lease_time
 from lock_manager.vendor.nodekit.client.background import BackgroundLoop
-from lock_manager.vendor.nodekit.client.timeouts import Timeouts
+
+MIN_ALARM_DELAY_S = 0.001  # A timer may fire a little early, and is then set again.
 
 
 class ClientThread(BackgroundLoop):
@@ -26,47 +28,95 @@ class ClientThread(BackgroundLoop):
         super().__init__("lock client")
 
 
-class CallbackQueue:
-    """A queue of callbacks that any thread can schedule on one event loop.
+class Alarm:
+    """A timer on the background loop that any thread can set.
 
-    Waking a thread costs more than most callbacks, so callbacks that are queued together share one
-    wakeup.
+    Setting it wakes the background thread only if the timer must fire earlier than planned.
+
+    Args:
+        call_soon: Schedules a callback on the background loop from any thread.
+        clock: Returns the time in seconds.
+        callback: Called on the background loop. It must set the alarm again for any later work.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context) -> None:
-        self.loop = loop
-        self._context = context
-        self._callbacks: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        self._wakeup_pending = False
+    def __init__(
+        self,
+        call_soon: Callable[..., None],
+        clock: Callable[[], float],
+        callback: Callable[[], None],
+    ) -> None:
+        self._call_soon = call_soon
+        self._now = clock
+        self._callback = callback
+        # Only the background thread writes the remaining attributes.
+        self._due_s = math.inf
+        self._timer: asyncio.TimerHandle | None = None
 
-    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
-        """Schedule a callback on the loop. Do nothing if the loop is closed."""
-        self._callbacks.append((function, args))
-        if not self._wakeup_pending:
-            self._wakeup_pending = True
-            self._wake_loop()
+    def set(self, due_s: float) -> None:
+        """Run the callback at this time or earlier."""
+        if due_s < self._due_s:
+            self._call_soon(self._start, due_s)
 
-    def _wake_loop(self) -> None:
+    def cancel(self) -> None:
+        """Cancel the timer. Call this on the background loop."""
+        self._due_s = math.inf
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _start(self, due_s: float) -> None:
+        if due_s < self._due_s:
+            self.cancel()
+            self._due_s, delay_s = due_s, max(due_s - self._now(), MIN_ALARM_DELAY_S)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._fire)
+
+    def _fire(self) -> None:
+        # Reset the time first. Work that another thread adds in the meantime is then either seen
+        # by the callback or sets the alarm again.
+        self._due_s = math.inf
+        self._callback()
+
+
+class CallerLoop:
+    """The event loop and context in which this object is created, for use from any thread."""
+
+    _pinged_s: float | None = None  # When the ping was sent to which the loop has not responded.
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._context = copy_context()
+
+    def call_soon(self, function: Callable[..., object], *args: Any) -> bool:
+        """Schedule a callback on the loop. Return false if the loop is closed."""
         try:
-            self.loop.call_soon_threadsafe(self._run_callbacks, context=self._context)
+            self.loop.call_soon_threadsafe(function, *args, context=self._context)
         except RuntimeError:
             if not self.loop.is_closed():
                 raise
+            return False
+        return True
 
-    def _run_callbacks(self) -> None:
-        self._wakeup_pending = False  # Clear the flag first, so that no new callback is missed.
-        try:
-            while self._callbacks:
-                function, args = self._callbacks.popleft()
-                function(*args)
-        finally:
-            if self._callbacks:  # A callback raised. The loop logs it, and the rest must still run.
-                self._wake_loop()
+    def call_at_shutdown(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Await a function on the loop when that shuts down, or when this object is freed.
+
+        An event loop has no hook for that, but it closes the unfinished asynchronous generators.
+        """
+        self._finalizer = _await_on_close(function)
+        with suppress(StopIteration):
+            self._finalizer.asend(None).send(None)
+
+    def measure_stall_s(self, now_s: float) -> float:
+        """Return for how long the loop has ignored a ping. If it has responded, send another."""
+        if (pinged_s := self._pinged_s) is None:
+            pinged_s = self._pinged_s = now_s
+            self.call_soon(self._respond)
+        return now_s - pinged_s
+
+    def _respond(self) -> None:
+        self._pinged_s = None
 
 
-class CallerLoop(CallbackQueue):
-    """A callback queue and timeouts for the event loop and context in which it is created."""
-
-    def __init__(self) -> None:
-        super().__init__(asyncio.get_running_loop(), copy_context())
-        self.timeouts = Timeouts(self.loop)
+async def _await_on_close(function: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
+    try:
+        yield
+    finally:
+        await function()

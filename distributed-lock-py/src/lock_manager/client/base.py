@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
-from lock_manager.client.owners import check_owner
+from lock_manager.client.ownership import check_owner
 from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
 from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.arguments import Duration, Tls, Urls, read_timeout

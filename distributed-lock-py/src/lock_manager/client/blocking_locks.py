@@ -13,14 +13,21 @@ from typing import Any, TypeVar, cast
 from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
-from lock_manager.client.errors import LockError, lease_lost, not_held
-from lock_manager.client.holds import Hold, acquire_wait_ms, is_busy
+from lock_manager.client.errors import LockError, is_busy, lease_lost, not_held
 from lock_manager.client.leases import lease_time
-from lock_manager.client.nesting import add_advice, find_holding, find_reentered
-from lock_manager.client.owners import Caller, LookupTarget, Owner, calling_frame, records_lookup
-from lock_manager.client.selection import LockHolds, select_only, succeed
-from lock_manager.client.specs import LockSpec
-from lock_manager.client.statements import PairedExit, Statement, take_statement
+from lock_manager.client.ownership import (
+    Attempt,
+    Caller,
+    Hold,
+    LockHolds,
+    LookupTarget,
+    Owner,
+    PairedExit,
+    Statement,
+    calling_frame,
+    records_lookup,
+)
+from lock_manager.client.specs import LockSpec, acquire_wait_ms
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
 from lock_manager.vendor.nodekit.client.background import Waiter
 from lock_manager.vendor.nodekit.client.blocking import Wrapped
@@ -45,7 +52,6 @@ class LockHandle(Wrapped[handles.LockHandle]):
         self.names = inner.names
         self.fencing_token = inner.fencing_token
         self.ttl_ms = inner.ttl_ms
-        self._claim: ThreadClaim | None = None  # `Lock` sets this.
         self._hold: _ThreadHold | None = None  # Set while the hold lasts.
 
     def inner(self) -> handles.LockHandle:
@@ -88,23 +94,22 @@ class LockHandle(Wrapped[handles.LockHandle]):
         deadline_s = lease_time() + (
             math.inf if timeout is None else to_seconds(timeout, "timeout")
         )
-        waiter, claim = Waiter(), self._claim
-        waiters = [] if claim is None else claim.end_waiters
+        waiter, claim = Waiter(), self._inner._claim
+        observers = {} if claim is None else claim.observers
         try:
-            waiters.append(waiter)
+            observers[waiter.set] = None
             while not self.lost and (left_s := deadline_s - lease_time()) > 0:
                 if claim is not None and claim.is_released:
                     break
                 if waiter.wait(min(left_s, self.remaining or math.inf)):
                     break
         finally:
-            if waiter in waiters:
-                waiters.remove(waiter)
+            observers.pop(waiter.set, None)
         return self.lost
 
 
 class _ThreadHold(Hold[ThreadClaim, LockHandle]):
-    """A hold of the blocking client. `handle` is set once the lock is granted.
+    """A hold of the blocking client.
 
     Attributes:
         guard: For a `with` block, a weak reference whose callback abandons the hold.
@@ -129,7 +134,7 @@ class _ThreadHold(Hold[ThreadClaim, LockHandle]):
         """End the hold in any state. Its locks are released in the background."""
         if self.end():
             self.claim.session.abandon(self.claim)
-        if self.handle is not None:
+        if hasattr(self, "handle"):
             self.handle._hold = None
         self.guard = None
 
@@ -234,7 +239,11 @@ class Lock(LookupTarget):
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        return self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+        hold = self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+        if hold is None:
+            return None
+        hold.has_shared_handle = True
+        return hold.handle
 
     @records_lookup
     def release(self) -> None:
@@ -242,7 +251,7 @@ class Lock(LookupTarget):
 
         Raises:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.
-            AmbiguousHold: The caller has no hold of its own, and other callers have several.
+            AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
         hold = self._select(self._caller(calling_frame()), is_reading=False)
@@ -294,7 +303,7 @@ class Lock(LookupTarget):
         if own_holds or require_spec(self._source).options.reentrant:
             return own_holds
         # Like a `threading.Lock`, a lock without reentry has no owner.
-        hold = select_only(list(self._holds.all))
+        hold = self._holds.select_only()
         return [] if hold is None else [hold]
 
     def __call__(self, function: F) -> F:
@@ -356,21 +365,23 @@ class Lock(LookupTarget):
         hold = self._holds.select(caller, is_reading=is_reading)
         if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
             session = self._get_session()
-            return cast("_ThreadHold | None", session.holds.select_named(caller, self._source))
+            return cast(
+                "_ThreadHold | None",
+                session.holds.select_named(caller, self._source, is_reading=is_reading),
+            )
         return hold
 
     def _try_acquire(
         self, caller: Caller, blocking: bool, timeout: Duration | None
-    ) -> LockHandle | None:
+    ) -> _ThreadHold | None:
         spec = require_spec(self._source)
         try:
             wait_ms = acquire_wait_ms(spec, blocking, timeout)
-            hold = self._acquire(spec, wait_ms, caller, is_block=False)
+            return self._acquire(spec, wait_ms, caller, is_block=False)
         except LockError as error:
             if is_busy(error):
                 return None
             raise
-        return hold.handle
 
     def _acquire(
         self,
@@ -381,41 +392,28 @@ class Lock(LookupTarget):
         is_block: bool,
         owner: Owner | None = None,
     ) -> _ThreadHold:
-        statement = take_statement(caller.frame) if is_block else None
         session = self._get_session()
-        owner = owner or Owner(caller, is_statement=statement is not None and statement.is_direct)
-        predecessors = [] if is_block else self._holds.predecessors(caller)
-        candidates = session.holds.candidates(caller)
-        claim = find_reentered(candidates, caller, spec, wait_ms, is_block=is_block)
-        advice, outer = "", None
-        if claim is None:
-            advice = session.holds.warn_if_not_reentered(caller, spec)
-            claim = ThreadClaim(session, spec, is_block=is_block)
-            claim.holding, outer = find_holding(candidates, caller, spec)
-        hold = _ThreadHold(claim, cast("LockHandle", None), owner, is_block=is_block)
-        hold.pair_with(statement)
-        if statement is not None and statement.is_direct:
-            hold.guard = statement.call_when_dropped(hold.abandon)
+        attempt = Attempt(self._holds, session.holds, caller, is_block=is_block, owner=owner)
+        claim = attempt.find_reentered(spec, wait_ms)
+        hold = _ThreadHold(attempt, claim or ThreadClaim(session, spec, is_block=is_block))
+        if attempt.statement is not None and attempt.is_direct:
+            hold.guard = attempt.statement.call_when_dropped(hold.abandon)
         try:
             if not hold.join_claim():
                 # Another thread of the same owner has just released the claim.
-                hold.claim = claim = ThreadClaim(session, spec, is_block=is_block)
-                claim.holding, outer = find_holding(candidates, caller, spec)
+                hold.claim = ThreadClaim(session, spec, is_block=is_block)
                 hold.join_claim()
-            lease = claim.lease or session.acquire(claim, wait_ms, outer)
+            if (lease := hold.claim.lease) is None:
+                attempt.prepare(hold.claim)
+                lease = session.acquire(hold.claim, wait_ms)
             if lease.lost:
                 raise lease_lost(spec.names)
-            hold.handle = LockHandle(
-                handles.create_handle(spec.names, lease, claim.spec.options.ttl_ms)
-            )
-            hold.handle._claim, hold.handle._hold = claim, hold
-            for lost_hold in succeed(hold, predecessors, is_reentrant=spec.options.reentrant):
+            hold.handle = LockHandle(handles.create_handle(spec.names, hold.claim, lease))
+            hold.handle._hold = hold
+            for lost_hold in attempt.succeed(hold):
                 lost_hold.abandon()
-            self._holds.add(hold)
-            session.holds.add(hold)
-            hold.enter_context()
         except BaseException as error:
             hold.abandon()
-            add_advice(error, advice)
+            attempt.fail(error)
             raise
         return hold

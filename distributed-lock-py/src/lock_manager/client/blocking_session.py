@@ -22,18 +22,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from lock_manager.client.claims import CallerClaim
+from lock_manager.client.cleanups import Cleanups
 from lock_manager.client.cluster import Cluster
-from lock_manager.client.errors import Unavailable
-from lock_manager.client.holds import CallerClaim, sweep
+from lock_manager.client.errors import Unavailable, client_closed
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease, lease_time
-from lock_manager.client.nesting import ClientHolds
+from lock_manager.client.ownership import ClientHolds, sweep
 from lock_manager.client.protocol import LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
 from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
-from lock_manager.vendor.nodekit.client.background import Pending, Waiter, shared_loop
+from lock_manager.vendor.nodekit.client.background import Pending, shared_loop
 from lock_manager.vendor.nodekit.client.blocking import run
 from lock_manager.vendor.nodekit.client.failover import Limits
 from lock_manager.vendor.nodekit.client.messages import Request, Response
@@ -51,20 +52,13 @@ class ThreadClaim(CallerClaim):
 
     Attributes:
         thread_id: The thread that requested the locks.
-        is_ended: Whether the caller no longer has the locks.
-        is_abandoned: Whether the claim's cleanup has been scheduled.
-        is_released: Whether the claim has ended, and it is known whether its locks were lost.
-        end_waiters: The threads that wait in `wait_lost`.
+        reserved_ids: The client IDs under which the claim may have reserved its lock names.
     """
 
     def __init__(self, session: BlockingSession, spec: LockSpec, *, is_block: bool) -> None:
         super().__init__(spec, session.client_id, is_block=is_block)
         self.session = session
         self.thread_id = threading.get_ident()
-        self.is_ended = False
-        self.is_abandoned = False
-        self.is_released = False
-        self.end_waiters: list[Waiter] = []
         self.reserved_ids: list[str] = []
 
     @property
@@ -75,12 +69,7 @@ class ThreadClaim(CallerClaim):
     def check_canceled(self) -> None:
         """Raise `RuntimeError` if the client was closed while the caller was waiting."""
         if self.is_ended:
-            raise RuntimeError("this LockClient was closed")
-
-    def report_end(self) -> None:
-        """Wake the threads that wait for the lock to be lost or released."""
-        for waiter in list(self.end_waiters):
-            waiter.set()
+            raise client_closed()
 
 
 class _BackgroundCluster(Cluster):
@@ -119,7 +108,7 @@ class BlockingSession:
             self._call_in_background,
             partial(sweep, self.claims, may_collect=True),
         )
-        self._cleanups: dict[ThreadClaim, asyncio.Task[None]] = {}
+        self._cleanups = Cleanups(self._background, self._settle)
         self._uses_background = False
         weakref.finalize(self, _close_in_background, background_cluster, self._pid).atexit = False
 
@@ -128,19 +117,16 @@ class BlockingSession:
         """False in a forked child, which must leave its parent's locks alone."""
         return os.getpid() == self._pid
 
-    def acquire(self, claim: ThreadClaim, wait_ms: int | None, outer: ThreadClaim | None) -> Lease:
+    def acquire(self, claim: ThreadClaim, wait_ms: int | None) -> Lease:
         """Acquire the locks of a claim. If this fails in any way, the caller must `abandon` it."""
         self.claims[claim] = None
-        if outer is not None:
-            # Use the outermost claim's ID, by which the cluster finds deadlocks without `holding`.
-            claim.client_id, claim.holds_other_locks = outer.client_id, True
         while not self._reserve(claim):
             claim.compete_as(derive_client_id(self.client_id))
         lease = run_inline(self.protocol.acquire(claim, wait_ms))
         claim.check_canceled()
         if claim.client_id not in claim.reserved_ids:  # The protocol has switched to a new ID.
             self._reserve(claim)
-        self._renewer.add(lease, claim.report_end)
+        self._renewer.add(lease, claim.report_change)
         return lease
 
     def release(self, claim: ThreadClaim) -> None:
@@ -152,16 +138,16 @@ class BlockingSession:
         lease.block_ended = claim.is_ended = True
         self._renewer.remove(lease)
         if forking.is_uwsgi_master():  # The background thread must not wake during a fork.
-            run(self._renewer.cancel_idle_timer())
+            run(self._renewer.cancel_idle_timers())
         if not was_lost:
             try:
                 run_inline(self.protocol.release(lease, keep_trying=False))
             except Unavailable as error:
-                log.warning("could not release %s, retrying: %s", _names(claim), error)
+                log.warning("could not release %s, retrying: %s", claim.description, error)
             else:
                 self._settle(claim)
                 claim.is_released = True
-                claim.report_end()
+                claim.report_change()
                 return
         self.abandon(claim)
 
@@ -176,7 +162,7 @@ class BlockingSession:
             self._renewer.remove(claim.lease)
             claim.lease.mark_lost()
             claim.is_released = True
-            claim.report_end()
+            claim.report_change()
         if self.protocol.needs_clean_up(claim):
             self._call_in_background(self._start_cleanup, claim)
             claim.is_abandoned = True
@@ -239,32 +225,21 @@ class BlockingSession:
     # Called on the background loop
 
     def _start_cleanup(self, claim: ThreadClaim) -> None:
-        if claim in self.claims and claim not in self._cleanups:
-            self._cleanups[claim] = asyncio.create_task(self._clean_up(claim))
-
-    async def _clean_up(self, claim: ThreadClaim) -> None:
-        try:
-            await self._background.clean_up(claim)
-            self._settle(claim)
-        finally:
-            del self._cleanups[claim]
+        if claim in self.claims:
+            self._cleanups.start(claim)
 
     async def _finish_cleanups(self, timeout_s: float) -> None:
         """Wait for the cleanups, and disconnect if no claim remains."""
-        if self._cleanups:
-            await asyncio.wait(list(self._cleanups.values()), timeout=timeout_s)
-        for claim in self._cleanups:
+        if self._cleanups.tasks:
+            await asyncio.wait(list(self._cleanups.tasks.values()), timeout=timeout_s)
+        for claim in self._cleanups.tasks:
             log.warning(
                 "could not release %s before closing; it stays held until a node responds or its "
                 "lease, if any, expires",
-                _names(claim),
+                claim.description,
             )
         if not self.claims:
             await self._background.cluster.close()
-
-
-def _names(claim: ThreadClaim) -> str:
-    return ", ".join(claim.spec.names)
 
 
 def _close_in_background(cluster: Cluster, pid: int) -> None:

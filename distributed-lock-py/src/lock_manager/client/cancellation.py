@@ -12,7 +12,7 @@ import asyncio
 import logging
 from typing import Any
 
-from lock_manager.client._inspection import Scope
+from lock_manager.client.ownership import Hold
 from lock_manager.client.session import Claim
 
 MIN_SEARCH_INTERVAL_S = 0.02
@@ -29,42 +29,43 @@ class BlockCanceler:
         canceled_task: The task that was canceled, if any.
     """
 
-    def __init__(self, scope: Scope | None, claim: Claim) -> None:
+    def __init__(self, hold: Hold[Claim, Any]) -> None:
         self.canceled_task: asyncio.Task[Any] | None = None
-        self._scope = scope
-        self._claim = claim
+        self._owner = hold.owner
+        self._claim = claim = hold.claim
         self._first_task = asyncio.current_task()
         self._other_cancel_count = self._first_task.cancelling() if self._first_task else 0
         self._interval_s = MIN_SEARCH_INTERVAL_S
         self._is_stopped = False
         # A named owner can reenter a claim from another event loop than that of the claim.
         self._loop = claim.session.caller_loop()
-        claim.loss_callbacks[self._on_lost] = None
+        claim.observers[self._on_change] = None
 
     def stop(self) -> bool:
         """End the block. Return whether its task was canceled for no other reason than the loss."""
         self._is_stopped = True
-        self._claim.loss_callbacks.pop(self._on_lost, None)
+        self._claim.observers.pop(self._on_change, None)
         task = self.canceled_task
         return task is not None and task.uncancel() <= self._other_cancel_count
 
-    def _on_lost(self) -> None:
-        self._loop.call_soon(self._cancel)
+    def _on_change(self) -> None:
+        if self._claim.is_lost:
+            self._loop.call_soon(self._cancel)
 
     def _cancel(self) -> None:
         if self._is_stopped or self.canceled_task is not None:
             return
         task = self._first_task
-        if self._scope is not None and self._scope.stream is not None:
-            task = self._scope.find_task(task)
+        if self._owner.is_in_generator:
+            task = self._owner.find_task(task)
             if task is None:
                 if len(self._claim.holds) == 1:  # The block may never get to end its claim.
-                    self._claim.session.end(self._claim)
+                    self._claim.session.abandon(self._claim)
                 asyncio.get_running_loop().call_later(self._interval_s, self._cancel)
                 self._interval_s = min(self._interval_s * SEARCH_BACKOFF, MAX_SEARCH_INTERVAL_S)
                 return
             # A loop body that is canceled outside `aclosing` never sees `LeaseLost`.
-            log.warning("lost %s, canceling %s", ", ".join(self._claim.spec.names), task.get_name())
+            log.warning("lost %s, canceling %s", self._claim.description, task.get_name())
         if task is not None:
             if task is not self._first_task:
                 self._other_cancel_count = 0

@@ -125,12 +125,22 @@ def lease_lost(names: tuple[str, ...]) -> LeaseLost:
     return LeaseLost(f"lost the lease on {', '.join(names)}")
 
 
+def client_closed() -> RuntimeError:
+    """Return the error for an acquire that the client's `close` has ended."""
+    return RuntimeError("this LockClient was closed")
+
+
 def not_held() -> RuntimeError:
     """Return the error for a release without a hold."""
     return RuntimeError(
         "cannot release a lock that is not held by this caller. To release the hold of another "
         "caller, use its handle or its owner="
     )
+
+
+def is_busy(error: LockError) -> bool:
+    """Return whether `acquire` reports this error by returning false instead of raising it."""
+    return isinstance(error, LockHeld | LockTimeout) and not isinstance(error, NestedLock)
 
 
 def raise_for_response(status: int, body: dict[str, Any]) -> Never:

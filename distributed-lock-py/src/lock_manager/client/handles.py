@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
+from lock_manager.client.claims import CallerClaim
 from lock_manager.client.errors import lease_lost, not_held
 from lock_manager.client.leases import Lease
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
-
-_POLL_INTERVAL_S = 0.05
 
 
 class LockHandle:
@@ -37,7 +35,7 @@ class LockHandle:
         self.ttl_ms = ttl_ms
         # `create_handle` sets these.
         self._lease: Lease | None = None
-        self._end_futures: tuple[asyncio.Future[None], ...] = ()
+        self._claim: CallerClaim | None = None
         self._release: Callable[[], Awaitable[None]] | None = None  # Set while the hold lasts.
 
     @property
@@ -83,15 +81,11 @@ class LockHandle:
         Returns:
             Whether the lock is lost.
         """
-        futures, lease = self._end_futures, self._lease
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None if timeout is None else to_seconds(timeout, "timeout")):
-                if futures and futures[0].get_loop() is asyncio.get_running_loop():
-                    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
-                    return futures[0].done() or self.lost
-                # The lease belongs to another thread.
-                while not (self.lost or (lease and lease.block_ended)):  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_INTERVAL_S)
+        timeout_s = math.inf if timeout is None else to_seconds(timeout, "timeout")
+        if (claim := self._claim) is None:
+            await asyncio.wait((asyncio.Future(),), timeout=None if timeout is None else timeout_s)
+        else:
+            await claim.wait_until(lambda: claim.is_released or self.lost, timeout_s)
         return self.lost
 
 
@@ -99,13 +93,8 @@ Held = LockHandle
 """The former name of `LockHandle`, kept for backward compatibility."""
 
 
-def create_handle(
-    names: tuple[str, ...],
-    lease: Lease,
-    ttl_ms: int | None,
-    *end_futures: asyncio.Future[None],
-) -> LockHandle:
-    """Return the handle for a lease. `end_futures` report its loss and its release, in order."""
-    handle = LockHandle(names, lease.token, ttl_ms)
-    handle._lease, handle._end_futures = lease, end_futures
+def create_handle(names: tuple[str, ...], claim: CallerClaim, lease: Lease) -> LockHandle:
+    """Return a handle for some or all of the locks of a granted claim."""
+    handle = LockHandle(names, lease.token, claim.spec.options.ttl_ms)
+    handle._lease, handle._claim = lease, claim
     return handle

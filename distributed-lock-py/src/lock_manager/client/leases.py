@@ -38,6 +38,8 @@ class Lease:
         self.expires_s = math.inf
         self.renew_at_s = 0.0
         self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
+        self.open_releases = 0  # How many attempts to release the locks have not finished.
+        self.released_count = 0  # How many locks the finished attempts have released.
         self._clock = clock
         self._lost = False
 

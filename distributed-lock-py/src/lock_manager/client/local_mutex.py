@@ -6,17 +6,38 @@ All tasks use the same client ID, so the cluster cannot keep them from holding a
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import OrderedDict
 from collections.abc import Sequence
 
+from lock_manager.client.background import CallerLoop
+from lock_manager.vendor.nodekit.client.connecting import wake
+
+
+class _Turn:
+    """One task's wait for a mutex, which any thread can end."""
+
+    is_granted = False
+
+    def __init__(self) -> None:
+        self._caller = CallerLoop()
+        self.future: asyncio.Future[None] = self._caller.loop.create_future()
+
+    def grant(self) -> bool:
+        """Wake the task. Return false if its event loop is closed."""
+        self.is_granted = self._caller.call_soon(wake, self.future)
+        return self.is_granted
+
 
 class LocalMutexes:
-    """A first-come, first-served mutex for each lock name."""
+    """A first-come, first-served mutex for each lock name, for the tasks of any event loops."""
 
     def __init__(self) -> None:
         # The names that are held, each with its waiters or None. A mutex passes directly to its
         # next waiter, so a name stays here for as long as any task holds or awaits it.
-        self._waiters: dict[str, OrderedDict[asyncio.Future[None], None] | None] = {}
+        self._waiters: dict[str, OrderedDict[_Turn, None] | None] = {}
+        # The garbage collector can end the wait of an abandoned task at any point.
+        self._guard = threading.RLock()
 
     def are_free(self, names: Sequence[str]) -> bool:
         """Return whether no task holds or awaits any of these names."""
@@ -24,10 +45,11 @@ class LocalMutexes:
 
     def try_acquire(self, names: Sequence[str]) -> bool:
         """Acquire the mutexes for `names` if all of them are free, and return whether they were."""
-        if not self.are_free(names):
-            return False
-        for name in names:
-            self._waiters[name] = None
+        with self._guard:
+            if not self.are_free(names):
+                return False
+            for name in names:
+                self._waiters[name] = None
         return True
 
     async def acquire(self, names: Sequence[str], timeout_s: float | None) -> None:
@@ -39,35 +61,34 @@ class LocalMutexes:
         deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         for count, name in enumerate(names):
             try:
-                if not self.try_acquire((name,)):
-                    await self._wait_for(name, deadline_s)
+                await self._acquire_one(name, deadline_s)
             except BaseException:
                 self.release(names[:count])
                 raise
 
     def release(self, names: Sequence[str]) -> None:
         """Pass each mutex to its next waiter, or free it."""
-        for name in names:
-            waiters = self._waiters[name]
-            while waiters and next(iter(waiters)).cancelled():
-                waiters.popitem(last=False)
-            if waiters:
-                waiters.popitem(last=False)[0].set_result(None)
-            else:
-                del self._waiters[name]
+        with self._guard:
+            for name in names:
+                waiters = self._waiters[name]
+                while waiters:
+                    if waiters.popitem(last=False)[0].grant():
+                        break
+                else:
+                    del self._waiters[name]
 
-    async def _wait_for(self, name: str, deadline_s: float | None) -> None:
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiters = self._waiters[name]
-        if waiters is None:
-            waiters = self._waiters[name] = OrderedDict()
-        waiters[turn] = None
+    async def _acquire_one(self, name: str, deadline_s: float | None) -> None:
+        with self._guard:
+            if self.try_acquire((name,)):
+                return
+            waiters = self._waiters[name] = self._waiters[name] or OrderedDict()
+            waiters[turn := _Turn()] = None
         try:
             async with asyncio.timeout_at(deadline_s):
-                await turn
+                await turn.future
         except BaseException:
-            if turn in waiters:
-                del waiters[turn]
-            elif not turn.cancelled():  # The task was canceled just after it got the mutex.
-                self.release((name,))
+            with self._guard:
+                waiters.pop(turn, None)
+                if turn.is_granted:  # The task was canceled just as it got the mutex.
+                    self.release((name,))
             raise

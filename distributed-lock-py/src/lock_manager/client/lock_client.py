@@ -35,7 +35,7 @@ class LockClient(BaseClient[Lock], AsyncOnly):
         self._session: Session | None = None
         # Closed, but it may still have requests in flight.
         self._previous_session: Session | None = None
-        # Reads involve no lease, so they run on the caller's event loop.
+        # Reads involve no lease, so they need no session.
         cluster = Cluster(self._settings, AsyncioTransport(ClientThread.now))
         self._reads = LockProtocol(cluster, self._timeout_s)
 

@@ -12,15 +12,22 @@ from typing import Any, TypeVar, cast
 
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.cancellation import BlockCanceler
-from lock_manager.client.errors import LockError, lease_lost, not_held
+from lock_manager.client.errors import LockError, is_busy, lease_lost, not_held
 from lock_manager.client.handles import LockHandle, create_handle
-from lock_manager.client.holds import Hold, acquire_wait_ms, is_busy
-from lock_manager.client.nesting import add_advice, find_holding, find_reentered
-from lock_manager.client.owners import Caller, LookupTarget, Owner, calling_frame, records_lookup
-from lock_manager.client.selection import LockHolds, succeed
+from lock_manager.client.leases import Lease
+from lock_manager.client.ownership import (
+    Attempt,
+    Caller,
+    Hold,
+    LockHolds,
+    LookupTarget,
+    PairedExit,
+    Statement,
+    calling_frame,
+    records_lookup,
+)
 from lock_manager.client.session import Claim, Session
-from lock_manager.client.specs import LockSpec
-from lock_manager.client.statements import PairedExit, Statement, take_statement
+from lock_manager.client.specs import LockSpec, acquire_wait_ms
 from lock_manager.vendor.nodekit.client.arguments import Duration
 from lock_manager.vendor.nodekit.client.async_only import AsyncOnly
 
@@ -28,7 +35,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _TaskHold(Hold[Claim, LockHandle]):
-    """A hold by a task. `handle` is set once the lock is granted.
+    """A hold by a task.
 
     Attributes:
         canceler: For a block, the object that cancels its task when the lock is lost.
@@ -41,17 +48,11 @@ class _TaskHold(Hold[Claim, LockHandle]):
     def release(self) -> _Release:
         """End the hold, and start releasing its locks unless another hold shares them."""
         claim, handle = self.claim, self.handle
-        if not self.indexes:  # The hold has already ended.
-            return _Release(self, needs_wait=False)
+        if not self.is_active:
+            return _Release(handle, claim, None)
         handle._release = None
         self.was_canceled_by_loss = self.canceler is not None and self.canceler.stop()
-        is_last = self.end()
-        release = _Release(self, needs_wait=is_last and not handle.lost)
-        if is_last:
-            if claim.lease is not None:
-                claim.lease.block_ended = True
-            claim.session.end(claim)
-        return release
+        return _Release(handle, claim, claim.session.end(claim) if self.end() else None)
 
     def release_by_handle(self) -> _Release:
         """Release the hold, and leave nothing for the end of its block to release."""
@@ -60,21 +61,30 @@ class _TaskHold(Hold[Claim, LockHandle]):
 
 
 class _Release:
-    """A release that has started. Awaiting it is optional."""
+    """The release of an ended hold. Awaiting it sends the request from the running event loop.
 
-    def __init__(self, hold: _TaskHold, *, needs_wait: bool) -> None:
-        self._hold = hold
-        self._needs_wait = needs_wait
+    If the caller drops this object instead, the background thread sends the request immediately.
+    `lease` is None if the lock was lost, or if another hold keeps it.
+    """
+
+    def __init__(self, handle: LockHandle, claim: Claim, lease: Lease | None) -> None:
+        self._handle = handle
+        self._claim = claim
+        self._lease = lease
 
     async def wait(self) -> None:
-        """Wait for the cluster, unless the lock was lost or an enclosing hold keeps it."""
-        if self._needs_wait:
-            await self._hold.claim.wait_settled()
+        """Release the locks, and wait for the cluster."""
+        if self._lease is not None:
+            await self._claim.session.release(self._claim, self._lease)
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from self.wait().__await__()
-        if self._hold.handle.lost:
-            raise lease_lost(self._hold.handle.names)
+        if self._handle.lost:
+            raise lease_lost(self._handle.names)
+
+    def __del__(self) -> None:
+        if self._lease is not None and not self._claim.is_released:
+            self._claim.session.abandon(self._claim)
 
 
 class Lock(LookupTarget, AsyncOnly):
@@ -159,7 +169,11 @@ class Lock(LookupTarget, AsyncOnly):
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        return await self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+        hold = await self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+        if hold is None:
+            return None
+        hold.has_shared_handle = True
+        return hold.handle
 
     @records_lookup
     def release(self) -> Awaitable[None]:
@@ -170,7 +184,7 @@ class Lock(LookupTarget, AsyncOnly):
             if the lock had been lost. The release also completes if the result is not awaited.
 
         Raises:
-            AmbiguousHold: The caller has no hold of its own, and other callers have several.
+            AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
         hold = self._select(self._caller(calling_frame()), is_reading=False)
@@ -278,69 +292,49 @@ class Lock(LookupTarget, AsyncOnly):
                 session = self._get_session()
             except RuntimeError:  # A closed client holds nothing.
                 return None
-            return cast("_TaskHold | None", session.holds.select_named(caller, self._source))
+            return cast(
+                "_TaskHold | None",
+                session.holds.select_named(caller, self._source, is_reading=is_reading),
+            )
         return hold
 
     async def _try_acquire(
         self, caller: Caller, blocking: bool, timeout: Duration | None
-    ) -> LockHandle | None:
+    ) -> _TaskHold | None:
         spec = require_spec(self._source)
         try:
             wait_ms = acquire_wait_ms(spec, blocking, timeout)
-            hold = await self._acquire(spec, wait_ms, caller, is_block=False)
+            return await self._acquire(spec, wait_ms, caller, is_block=False)
         except LockError as error:
             if is_busy(error):
                 return None
             raise
-        return hold.handle
 
     async def _acquire(
         self, spec: LockSpec, wait_ms: int | None, caller: Caller, *, is_block: bool
     ) -> _TaskHold:
-        statement = take_statement(caller.frame) if is_block else None
         session = self._get_session()
-        owner = Owner(caller, is_statement=statement is not None and statement.is_direct)
-        predecessors = [] if is_block else self._holds.predecessors(caller)
-        candidates = session.holds.candidates(caller)
-        claim = find_reentered(candidates, caller, spec, wait_ms, is_block=is_block)
-        hold = _TaskHold(claim, cast("LockHandle", None), owner, is_block=is_block)
-        if claim is None or not hold.join_claim():
-            advice = session.holds.warn_if_not_reentered(caller, spec)
-            holding, outer = find_holding(candidates, caller, spec)
-            hold.claim = claim = Claim(session, spec, wait_ms, outer, is_block=is_block)
-            claim.holding = holding
-            caller.drop_frames()
-            del candidates
-            await _wait_for_grant(claim, advice)
+        attempt = Attempt(self._holds, session.holds, caller, is_block=is_block)
+        claim = attempt.find_reentered(spec, wait_ms)
+        if claim is not None and (hold := _TaskHold(attempt, claim)).join_claim():
+            lease = claim.lease
+        else:
+            claim = Claim(session, spec, is_block=is_block)
+            attempt.prepare(claim)
+            hold = _TaskHold(attempt, claim)
+            try:
+                lease = await session.acquire(claim, wait_ms)
+            except BaseException as error:
+                attempt.fail(error)
+                raise
             hold.join_claim()
-        ttl_ms = claim.spec.options.ttl_ms
-        hold.handle = create_handle(spec.names, claim.lease, ttl_ms, claim.lost, claim.settled)
+        hold.handle = create_handle(spec.names, claim, lease)
         hold.handle._release = hold.release_by_handle
         if is_block:
-            hold.canceler = BlockCanceler(owner.scope, claim)
-        hold.pair_with(statement)
-        self._holds.add(hold)
-        session.holds.add(hold)
-        hold.enter_context()
-        if hold.handle.lost:
+            hold.canceler = BlockCanceler(hold)
+        for lost_hold in attempt.succeed(hold):
+            lost_hold.release()
+        if lease.lost:
             hold.release()
             raise lease_lost(spec.names)
-        for lost_hold in succeed(hold, predecessors, is_reentrant=spec.options.reentrant):
-            lost_hold.release()
         return hold
-
-
-async def _wait_for_grant(claim: Claim, advice: str) -> None:
-    """Start a claim and wait for its locks. Withdraw it if the task is canceled."""
-    claim.session.begin(claim)
-    try:
-        await claim.granted
-    except asyncio.CancelledError:
-        if claim.granted.done() and not claim.granted.cancelled():
-            claim.granted.exception()  # Mark any exception as retrieved.
-        claim.session.end(claim)
-        await claim.wait_settled()
-        raise
-    except LockError as error:
-        add_advice(error, advice)
-        raise

@@ -11,6 +11,7 @@ import math
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -80,6 +81,8 @@ class Acquisition:
         client_id: The ID under which the locks are requested.
         holds_other_locks: Whether the caller holds a lock while it waits for these.
         holding: Those locks. With None, the cluster assumes that they are all of the client's.
+        find_holding: A function that returns `holding`, if there are too many locks to list them
+            for every request. The first request then does not wait, so it needs no list.
         sent_s: When the latest acquire request was created.
         request: The number of that request. It stays open for as long as the client may withdraw
             the request, because the cluster needs the cached reply for that.
@@ -90,6 +93,7 @@ class Acquisition:
 
     holds_other_locks = False
     holding: Holding | None = None
+    find_holding: Callable[[], Holding | None] | None = None
     sent_s = 0.0
     request: NumberedRequest | None = None
     request_body: dict[str, Any] | None = None
@@ -100,8 +104,14 @@ class Acquisition:
         self.spec = spec
         self.client_id = client_id
 
+    def prepare_wait(self) -> None:
+        """Set `holding` if that was postponed, because the caller may have to wait."""
+        if self.find_holding is not None:
+            self.holding, self.find_holding = self.find_holding(), None
+
     def compete_as(self, client_id: str) -> None:
         """Switch to a separate ID, because another caller of this client uses the same lock."""
+        self.prepare_wait()
         self.client_id = client_id
         if self.holding is not None:
             # That caller may be waiting for a parent task that does not wait for its children.
@@ -165,7 +175,9 @@ class LockProtocol:
             acquisition.rejection = reply
             acquisition.close_request(reply.status)
             status = reply.body.get("status")
-            if status == "deadlock" and not acquisition.holds_other_locks:
+            if status == "held" and wait_ms != 0 and acquisition.find_holding is not None:
+                acquisition.prepare_wait()
+            elif status == "deadlock" and not acquisition.holds_other_locks:
                 # A leader of release 0.5.0 ignores `holding` if it does not know the release of
                 # some member, and then treats all callers with one client ID as one. This caller
                 # holds no locks, so the cycle is not a deadlock. Retry once under a separate ID.
@@ -183,7 +195,7 @@ class LockProtocol:
             **acquisition.spec.fields,
             "client_id": acquisition.client_id,
             "request_id": acquisition.request.key,
-            "wait_ms": wait_ms,
+            "wait_ms": wait_ms if acquisition.find_holding is None else 0,
         }
         if wait_ms and (holding := acquisition.holding) is not None:
             body["holding"] = holding.inherited | holding.own
@@ -214,16 +226,22 @@ class LockProtocol:
         renewed first.
         """
         clock = self._now
-        lease = Lease(acquisition.client_id, reply.body, acquisition.spec.options.ttl_ms, clock)
-        acquisition.lease = lease
+        create_lease = partial(
+            Lease, acquisition.client_id, reply.body, acquisition.spec.options.ttl_ms, clock
+        )
+        lease = acquisition.lease = create_lease()
         acquisition.close_request()
         remaining_ms = reply.body["expires_in_ms"]
         remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
         if clock() - reply.sent_s < remaining_s / 2:
             lease.extend(reply.sent_s, remaining_s)
         else:
+            timeout_s = min(lease.duration_s, self._timeout_s)
             try:
-                await self.renew([lease], timeout_s=min(lease.duration_s, self._timeout_s))
+                await self.renew([lease], timeout_s=timeout_s)
+                while lease.expires_s <= clock():  # The client was blocked during the renewal too.
+                    lease = acquisition.lease = create_lease()
+                    await self.renew([lease], timeout_s=timeout_s)
             except LockError as error:
                 log.warning("keepalive failed: %s", error)
                 lease.mark_lost()
@@ -259,14 +277,20 @@ class LockProtocol:
         Raises:
             Unavailable: `keep_trying` is false, and no node responded within `RELEASE_TIMEOUT_S`.
         """
-        if not await self._release_tokens(lease.owner, lease.tokens, keep_trying=keep_trying):
+        # The background thread may take over from a caller, and each finds the locks gone that the
+        # other has released. Only the last one to finish knows whether a lock was lost.
+        lease.open_releases += 1
+        count = await self._release_tokens(lease.owner, lease.tokens, keep_trying=keep_trying)
+        lease.released_count += count
+        lease.open_releases -= 1
+        if not lease.open_releases and lease.released_count < len(lease.tokens):
             lease.mark_not_held()
 
     async def clean_up(self, acquisition: Acquisition) -> None:
         """Release whatever a failed or abandoned acquisition holds or may still be granted."""
         names, body = acquisition.spec.names, acquisition.request_body
         if acquisition.lease is not None:
-            await self._release_tokens(acquisition.lease.owner, acquisition.lease.tokens)
+            await self.release(acquisition.lease)
         elif body is not None and acquisition.rejection is not None:
             await self._release_remaining(names, body["client_id"], acquisition.rejection)
         elif body is not None and not await self._withdraw(acquisition, body):
@@ -283,17 +307,17 @@ class LockProtocol:
 
     async def _release_tokens(
         self, owner: str, tokens: Mapping[str, int], *, keep_trying: bool = True
-    ) -> bool:
-        """Release the locks in `tokens`, and return whether all of them were still held.
+    ) -> int:
+        """Release the locks in `tokens`, and return how many of them were still held.
 
         Each release includes its fencing token, so a delayed release cannot affect a later grant of
         the same lock.
         """
-        all_held = True
+        held_count = 0
         for name, token in tokens.items():
             reply = await self._release(owner, name, keep_trying=keep_trying, fencing_token=token)
-            all_held = all_held and reply.status != 409
-        return all_held
+            held_count += reply.status != 409
+        return held_count
 
     async def _release_remaining(
         self, names: tuple[str, ...], owner: str, rejection: Reply

@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
+from lock_manager.client.background import Alarm
 from lock_manager.client.errors import LockError, Misconfigured, Unavailable
 from lock_manager.client.leases import KEEPALIVES_PER_LEASE, Lease
 from lock_manager.client.protocol import RETRY_PAUSE_S, LockProtocol
@@ -25,7 +26,7 @@ class Renewer:
     """Renews all leases together whenever the earliest one is due.
 
     `add` and `remove` may be called from any thread. They wake the background thread only if a new
-    lease is due before the scheduled renewal, so short holds usually cause no thread switch.
+    lease is due before the others, so short holds usually cause no thread switch.
 
     Args:
         protocol: The protocol to use on the background loop.
@@ -40,73 +41,61 @@ class Renewer:
         after_renewal: Callable[[], None],
     ) -> None:
         self._protocol = protocol
-        self._call_soon = call_soon
         self._after_renewal = after_renewal
         self._leases: dict[Lease, Callable[[], None]] = {}
-        # The remaining attributes are written only by the background thread.
-        self._due_s = math.inf  # When the leases are next examined.
-        self._timer: asyncio.TimerHandle | None = None
+        self._renewal = Alarm(call_soon, protocol.cluster.transport.now, self._start_renewal)
+        # A keepalive may still be waiting for its response when a lease expires.
+        self._expiry = Alarm(call_soon, protocol.cluster.transport.now, self._report_losses)
         self._task: asyncio.Task[None] | None = None
 
     def add(self, lease: Lease, on_lost: Callable[[], None]) -> None:
-        """Start renewing a lease. `on_lost` is called on the background loop if a renewal fails."""
+        """Start renewing a lease. `on_lost` is called on the background loop if it is lost."""
         self._leases[lease] = on_lost
-        if lease.renew_at_s < self._due_s:
-            self._call_soon(self._schedule, lease.renew_at_s)
+        self._renewal.set(lease.renew_at_s)
+        self._expiry.set(lease.expires_s)
 
     def remove(self, lease: Lease) -> None:
         """Stop renewing a lease."""
         self._leases.pop(lease, None)
 
-    async def cancel_idle_timer(self) -> None:
-        """Cancel the scheduled renewal if no lease needs it."""
-        if self._task is None and self._timer is not None:
-            self._timer.cancel()
-            self._schedule_next()
+    async def cancel_idle_timers(self) -> None:
+        """Cancel the timers that no lease needs."""
+        self._renewal.cancel()
+        self._expiry.cancel()
+        self._schedule_next()
 
     async def close(self) -> None:
-        """Cancel the scheduled renewal and the one in progress."""
+        """Cancel the timers and the renewal in progress."""
         self._leases.clear()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
-        if self._timer is not None:
-            self._timer.cancel()
-        self._due_s = math.inf
-
-    def _schedule(self, due_s: float) -> None:
-        if due_s < self._due_s:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._due_s = due_s
-            delay_s = due_s - self._protocol.cluster.transport.now()
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._start_renewal)
+        await self.cancel_idle_timers()
 
     def _start_renewal(self) -> None:
-        self._due_s = -math.inf  # No wakeup is needed, because the task schedules the next renewal.
-        self._task = asyncio.create_task(self._renew_if_due(), name="lock keepalive")
+        if self._task is None:  # Otherwise that task schedules the next renewal.
+            self._task = asyncio.create_task(self._renew_if_due(), name="lock keepalive")
 
     async def _renew_if_due(self) -> None:
         try:
-            leases = list(self._leases)
-            # Timers may fire a little early.
-            soon_s = self._protocol.cluster.transport.now() + 0.001
-            if any(lease.renew_at_s <= soon_s for lease in leases):
+            leases, now_s = list(self._leases), self._protocol.cluster.transport.now()
+            if any(lease.renew_at_s <= now_s for lease in leases):
                 await self._renew(leases)
                 self._after_renewal()
-            for lease, on_lost in list(self._leases.items()):
-                if lease.lost:
-                    self.remove(lease)
-                    on_lost()
         finally:
             self._task = None
             self._schedule_next()
 
     def _schedule_next(self) -> None:
-        # Reset the time before reading the leases. A lease that another thread adds in the meantime
-        # is then either seen here or causes a wakeup.
-        self._due_s = math.inf
-        self._schedule(min((lease.renew_at_s for lease in list(self._leases)), default=math.inf))
+        self._report_losses()
+        self._renewal.set(min((lease.renew_at_s for lease in list(self._leases)), default=math.inf))
+
+    def _report_losses(self) -> None:
+        for lease, on_lost in list(self._leases.items()):
+            if lease.lost:
+                self.remove(lease)
+                on_lost()
+        self._expiry.set(min((lease.expires_s for lease in list(self._leases)), default=math.inf))
 
     async def _renew(self, leases: list[Lease]) -> None:
         interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE

@@ -1,12 +1,11 @@
 """The locks and leases of one open asyncio client.
 
-Each acquisition creates a claim. A task in the background thread handles the claim from start to
-finish: it takes the local mutex, acquires the lock, waits for the claim to end and releases the
-lock. The local mutex keeps tasks that share a client ID from holding the same lock together.
+The calling task acquires and releases its locks itself, on its own event loop. The background
+thread renews the leases, and settles each claim that its caller cannot settle: one that was
+canceled or lost, one whose release is not awaited, and one whose loop is blocked.
 
-A claim is settled once none of its requests can still take effect and its locks are released. The
-caller may be canceled at any time. The task still settles the claim, and only then releases the
-local mutex. A delayed request therefore never affects the hold of a later claim.
+Tasks share a client ID, so a local mutex keeps them from holding the same lock together. A claim
+keeps the mutex until it is settled. A delayed request therefore never affects a later claim.
 
 A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
 the claim uses a separate client ID, so that the cluster treats it as a separate holder. A claim
@@ -17,111 +16,82 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Callable
+from collections.abc import Iterable
 from functools import partial
-from typing import TypeVar
+from typing import Any
 
 from lock_manager.client.background import CallerLoop, ClientThread
+from lock_manager.client.claims import CallerClaim
+from lock_manager.client.cleanups import Cleanups
 from lock_manager.client.cluster import Cluster
-from lock_manager.client.errors import LockError, LockHeld, LockTimeout, Unavailable
-from lock_manager.client.holds import CallerClaim, sweep
+from lock_manager.client.errors import (
+    LockError,
+    LockHeld,
+    LockTimeout,
+    Unavailable,
+    client_closed,
+)
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease
 from lock_manager.client.local_mutex import LocalMutexes
-from lock_manager.client.nesting import ClientHolds
+from lock_manager.client.ownership import ClientHolds, sweep
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
+from lock_manager.client.watchdog import Watchdog
 from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from lock_manager.vendor.nodekit.client.connecting import wake
 from lock_manager.vendor.nodekit.client.settings import Settings
-from lock_manager.vendor.nodekit.client.timeouts import Callback, SharedTimer, Timeouts
 
 # How long `close` waits for releases if all remaining locks are already lost.
 LOST_RELEASE_TIMEOUT_S = 0.5
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class Claim(CallerClaim):
-    """One task's request for locks, and the futures that report its progress.
+    """One task's request for locks.
 
-    A claim is created on the caller's event loop, to which its futures belong.
-
-    Args:
-        session: The session that carries out the claim.
-        spec: The locks to acquire.
-        wait_ms: How long to wait for them, or None for no limit.
-        outer: The first claim that the caller or one of its parent tasks holds, if any.
-        is_block: Whether the claim belongs to an `async with` block.
+    Attributes:
+        caller_loop: The event loop on which the claim was created.
+        mutexes: The mutexes that serialize the claims under `client_id`.
+        has_mutexes: Whether the claim has taken them for its locks.
+        task: The task that is acquiring the locks, until that has succeeded or failed.
+        was_interrupted: Whether the client has canceled that task, because it was closed.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        spec: LockSpec,
-        wait_ms: int | None,
-        outer: Claim | None,
-        *,
-        is_block: bool,
-    ) -> None:
-        # A nested claim uses the client ID of the outermost one, by which the cluster detects
-        # deadlocks if it does not receive `holding`.
-        super().__init__(spec, (outer or session).client_id, is_block=is_block)
-        self.holds_other_locks = outer is not None
-        # The mutexes serialize the claims under `client_id`.
-        self.mutexes: LocalMutexes = (outer or session).mutexes
-        self.session: Session = session
-        self.wait_ms = wait_ms
-        self._caller_loop = session.caller_loop()
-        loop = self._caller_loop.loop
-        self.granted: asyncio.Future[Lease] = loop.create_future()
-        self.lost: asyncio.Future[None] = loop.create_future()
-        self.settled: asyncio.Future[None] = loop.create_future()
-        self.loss_callbacks: dict[Callable[[], None], None] = {}  # An ordered set.
-        # The remaining attributes belong to the background thread.
-        self.task: asyncio.Task[None] | None = None
-        self.timer: SharedTimer | None = None  # Runs `on_timeout` when the lease is due to expire.
-        self.on_timeout: Callback | None = None
-        self.is_acquiring = True
-        self.is_tracked = False  # Whether the lease is being renewed and watched.
-        self.loss_reported = False
-        self.abandoned = False  # Set if the client closed before it could release the locks.
-        self.has_ended = False
-        self.end_waiter: asyncio.Future[None] | None = None  # Awaited while the locks are held.
+    task: asyncio.Task[Any] | None = None
+    has_mutexes = was_interrupted = False
 
-    def resolve(self, future: asyncio.Future[T], result: T) -> None:
-        """Set the result of one of this claim's futures from the background thread."""
-        self._caller_loop.call_soon(_resolve, future, result, None)
+    def __init__(self, session: Session, spec: LockSpec, *, is_block: bool) -> None:
+        super().__init__(spec, session.client_id, is_block=is_block)
+        self.session = session
+        self.mutexes = session.mutexes
+        self.caller_loop = session.caller_loop()
 
-    def report_loss(self) -> None:
-        """Resolve `lost` and run `loss_callbacks`, from the background thread."""
-        self.resolve(self.lost, None)
-        for callback in list(self.loss_callbacks):
-            callback()
+    def nest_in(self, outer: CallerClaim) -> None:
+        """Use the ID of the caller's first claim, and the mutexes that belong to that ID."""
+        super().nest_in(outer)
+        if isinstance(outer, Claim):
+            self.mutexes = outer.mutexes
 
-    def fail(self, error: Exception) -> None:
-        """Fail `granted` from the background thread."""
-        self._caller_loop.call_soon(_resolve, self.granted, None, error)
+    def interrupt(self) -> None:
+        """Stop the acquire if it is still in progress. Call this on `caller_loop`."""
+        if self.task is not None:
+            self.was_interrupted = self.task.cancel()
 
-    async def wait_settled(self) -> None:
-        """Wait until the claim is settled. After `RELEASE_TIMEOUT_S`, let it finish unattended."""
-        if asyncio.get_running_loop() is not self._caller_loop.loop:
-            return
-        stop_waiting = partial(_resolve, self.settled, None, None)
-        timer = self._caller_loop.timeouts.start(RELEASE_TIMEOUT_S, stop_waiting)
-        try:
-            await self.settled
-        finally:
-            timer.cancel(stop_waiting)
+    async def wait_released(self, timeout_s: float) -> None:
+        """Wait until the claim is settled. After the timeout, let it finish unattended."""
+        if not self.is_released:
+            await self.wait_until(lambda: self.is_released, timeout_s)
 
 
 class Session:
-    """The state of an open client.
+    """The state of an open client. Any thread may call its public methods.
 
-    The public methods may be called from any of the application's event loops. The private methods
-    run in the background thread.
+    Attributes:
+        unsettled: An ordered set of the claims that are not settled. After `close`, it contains
+            those that may still hold locks or have a request in flight.
     """
 
     def __init__(
@@ -129,141 +99,88 @@ class Session:
     ) -> None:
         self.client_id = client_id
         self.mutexes = LocalMutexes()
-        self.closed = False
-        self.unsettled: set[Claim] = set()
-        """The claims that may still have a request in flight, even after `close`."""
+        self.unsettled: dict[Claim, bool] = {}
         self.holds = ClientHolds()
+        self._is_closed = False
+        self._ending: dict[Claim, None] = {}  # The unsettled claims that have ended.
+        self._callers: dict[asyncio.AbstractEventLoop, CallerLoop] = {}
+        self._first_loop = asyncio.get_running_loop()
         self._background = background
-        self._protocol = LockProtocol(
-            Cluster(settings, AsyncioTransport(background.now)), timeout_s
+        self._protocol, self._background_protocol = (
+            LockProtocol(Cluster(settings, AsyncioTransport(background.now)), timeout_s)
+            for _ in range(2)
         )
-        # An ordered set, so that simulations are deterministic.
-        self._claims: dict[Claim, None] = {}
-        self._ending: dict[str, set[Claim]] = {}  # The ended claims among them, by lock name.
         self._renewer = Renewer(
-            self._protocol, background.call_soon, partial(sweep, self._claims, may_collect=False)
+            self._background_protocol,
+            background.call_soon,
+            partial(sweep, self.unsettled, may_collect=False),
         )
+        self._cleanups = Cleanups(self._background_protocol, self._settle)
+        self._watchdog = Watchdog(background, self._background_protocol.cluster, self.abandon)
         self._closing: asyncio.Task[None] | None = None
-        self._lease_timeouts: Timeouts | None = None  # Created on the background loop.
-        self._caller: CallerLoop | None = None  # Cached for the most recent caller.
-
-    # Called on the application's event loops
 
     def caller_loop(self) -> CallerLoop:
-        """Return a callback queue for the running event loop."""
-        caller = self._caller
-        if caller is None or caller.loop is not asyncio.get_running_loop():
-            caller = self._caller = CallerLoop()
+        """Return the object that represents the running event loop."""
+        loop = asyncio.get_running_loop()
+        if (caller := self._callers.get(loop)) is None:
+            for other_loop in list(self._callers):
+                if other_loop.is_closed():
+                    self._callers.pop(other_loop, None)
+            caller = self._callers[loop] = CallerLoop()
+            # `close` reaches only its own loop, and some frameworks create one for each request.
+            if loop is not self._first_loop:
+                caller.call_at_shutdown(self._protocol.cluster.close)
         return caller
 
-    def begin(self, claim: Claim) -> None:
-        """Start acquiring the locks of a claim."""
-        self.unsettled.add(claim)
-        self._background.call_soon(self._begin, claim)
+    # Acquiring
 
-    def end(self, claim: Claim) -> None:
-        """End a claim: abort its acquire, or release its locks if they were granted."""
-        self._background.call_soon(self._end, claim)
-
-    async def close(self) -> None:
-        """Mark the locks of running blocks as lost, release all locks and stop the thread."""
-        caller = self.caller_loop()
-        closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def start_closing() -> None:
-            self._closing = asyncio.create_task(self._close())
-            self._closing.add_done_callback(
-                lambda _: caller.call_soon(_resolve, closed, None, None)
-            )
-            self._closing.add_done_callback(lambda _: self._background.stop())
-
-        self._background.call_soon(start_closing)
-        await closed
-        self._background.join()
-
-    def detach_after_fork(self) -> None:
-        """Mark all leases as lost, because a forked child holds none of its parent's locks."""
-        self.closed = True
-        self._background.disconnect_after_fork()
-        for claim in list(self._claims):
-            if claim.lease is not None:
-                claim.lease.mark_lost()
-
-    # The life cycle of a claim
-
-    def _begin(self, claim: Claim) -> None:
-        if self.closed:
-            claim.fail(RuntimeError("this LockClient was closed"))
-            self.unsettled.discard(claim)
-            claim.resolve(claim.settled, None)
-            return
-        self._claims[claim] = None
-        claim.task = asyncio.get_running_loop().create_task(self._run_claim(claim))
-
-    def _end(self, claim: Claim) -> None:
-        claim.has_ended = True
-        if claim in self._claims:
-            for name in claim.spec.names:
-                self._ending.setdefault(name, set()).add(claim)
-        if claim.end_waiter is not None:
-            _resolve(claim.end_waiter, None, None)
-        if claim.is_acquiring and claim.task is not None:
-            claim.is_acquiring = False
-            claim.task.cancel()
-            # A task that is canceled before its first step runs none of its code.
-            claim.task.add_done_callback(lambda _: self._settle(claim))
-
-    def _settle(self, claim: Claim) -> None:
-        self._claims.pop(claim, None)
-        for name in claim.spec.names:
-            ending = self._ending.get(name, set())
-            ending.discard(claim)
-            if not ending:
-                self._ending.pop(name, None)
-        for hold in list(claim.holds):  # The caller may never release a lost hold.
-            self.holds.unlink(hold)
-        if not claim.abandoned:
-            self.unsettled.discard(claim)
-        claim.resolve(claim.settled, None)
-
-    async def _run_claim(self, claim: Claim) -> None:
-        """Acquire the locks of a claim, keep them until the claim ends, and release them."""
-        names, wait_ms = claim.spec.names, claim.wait_ms
+    async def acquire(self, claim: Claim, wait_ms: int | None) -> Lease:
+        """Acquire the locks of a claim. If that fails or is canceled, leave nothing behind."""
+        task = claim.task = asyncio.current_task()
+        cancel_count = 0 if task is None else task.cancelling()
+        # `_close` sets its flag before it reads the claims, so one of the two sees the other.
+        self.unsettled[claim] = True
+        self._watchdog.watch(claim, claim.caller_loop)
         try:
-            if not claim.mutexes.try_acquire(names):
-                wait_ms = await self._wait_for_mutexes(claim)
-            try:
-                lease = await self._acquire(claim, wait_ms)
-                claim.is_tracked = True
-                self._renewer.add(lease, partial(self._check_lease, claim, lease))
-                self._check_lease(claim, lease)
-                claim.resolve(claim.granted, lease)
-                if not claim.has_ended:
-                    claim.end_waiter = asyncio.get_running_loop().create_future()
-                    await claim.end_waiter
-                self._untrack_lease(claim, lease)
-                await self._protocol.release(lease)
-            finally:
-                claim.mutexes.release(names)
-        except LockError as error:
-            claim.fail(error)
-        except Exception as error:
-            # This is a bug in the client. Do not leave the caller waiting forever.
-            log.exception("unexpected error in the lock client")
-            claim.fail(error)
-            claim.report_loss()
-        finally:
-            self._settle(claim)
+            self._check_open()
+            if not claim.mutexes.try_acquire(claim.spec.names):
+                wait_ms = await self._wait_for_mutexes(claim, wait_ms)
+            claim.has_mutexes = True
+            lease = await self._protocol.acquire(claim, wait_ms)
+            claim.task = None
+            self._check_open()
+        except BaseException as error:
+            claim.task = None
+            is_ordinary = isinstance(error, LockError | asyncio.CancelledError)
+            if is_ordinary and not self._protocol.needs_clean_up(claim):
+                self._settle(claim)
+            else:
+                self.abandon(claim)
+            if task is not None and claim.was_interrupted and task.uncancel() <= cancel_count:
+                raise client_closed() from None
+            if is_ordinary and not isinstance(error, Unavailable):
+                await claim.wait_released(RELEASE_TIMEOUT_S)
+            raise
+        self._watchdog.forget(claim)
+        self._renewer.add(lease, partial(self._on_lost, claim))
+        return lease
 
-    async def _wait_for_mutexes(self, claim: Claim) -> int | None:
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise client_closed()
+
+    async def _wait_for_mutexes(self, claim: Claim, wait_ms: int | None) -> int | None:
         """Take the local mutexes for a claim, or switch the claim to a new client ID.
 
         Returns:
             The remaining part of the claim's wait.
         """
-        names, wait_ms, started_s = claim.spec.names, claim.wait_ms, self._background.now()
-        if wait_ms == 0:
-            await self._wait_for_releases(names)
+        names, started_s = claim.spec.names, self._background.now()
+        if wait_ms == 0:  # Let earlier releases finish, because their callers need not await them.
+            is_unrelated = frozenset(names).isdisjoint
+            ending = [each for each in list(self._ending) if not is_unrelated(each.spec.names)]
+            await self._wait_for_releases(ending, RELEASE_TIMEOUT_S)
+        claim.prepare_wait()
         can_deadlock = wait_ms != 0 and claim.holding is not None and claim.holding.own
         if (claim.spec.is_shareable or can_deadlock) and not claim.mutexes.are_free(names):
             claim.compete_as(derive_client_id(self.client_id))
@@ -277,89 +194,128 @@ class Session:
         # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
         return wait_ms and max(1, wait_ms - int((self._background.now() - started_s) * 1000))
 
-    async def _wait_for_releases(self, names: tuple[str, ...]) -> None:
-        """Let the releases of these locks finish, because their callers need not await them."""
-        releases = [
-            claim.task for name in names for claim in self._ending.get(name, ()) if claim.task
-        ]
-        if releases:
-            await asyncio.wait(releases, timeout=RELEASE_TIMEOUT_S)
+    async def _wait_for_releases(self, claims: Iterable[Claim], timeout_s: float) -> None:
+        deadline_s = self._background.now() + timeout_s
+        for claim in claims:
+            if (remaining_s := deadline_s - self._background.now()) > 0:
+                await claim.wait_released(remaining_s)
 
-    async def _acquire(self, claim: Claim, wait_ms: int | None) -> Lease:
-        """Acquire the locks and return the lease. Clean up on the cluster if that fails."""
-        try:
-            lease = await self._protocol.acquire(claim, wait_ms)
-        except (asyncio.CancelledError, LockError) as error:
-            claim.is_acquiring = False
-            if isinstance(error, Unavailable):
-                claim.fail(error)  # Report it now, because cleaning up may take a long time.
-            await self._protocol.clean_up(claim)
-            raise
-        claim.is_acquiring = False
+    # Releasing
+
+    def end(self, claim: Claim) -> Lease | None:
+        """Stop renewing a claim. Return the lease to pass to `release`, unless it is lost."""
+        lease = claim.lease
+        if lease is None or lease.lost:
+            self.abandon(claim)
+            return None
+        lease.block_ended = claim.is_ended = True
+        self._renewer.remove(lease)
+        self._ending[claim] = None
+        self._watchdog.watch(claim, None)
         return lease
 
-    # Leases
+    async def release(self, claim: Claim, lease: Lease) -> None:
+        """Release an ended claim. If no node responds soon, continue in the background."""
+        deadline_s = self._background.now() + RELEASE_TIMEOUT_S
+        if not (claim.is_abandoned or claim.is_released):
+            self._watchdog.watch(claim, self.caller_loop())
+            try:
+                await self._protocol.release(lease, keep_trying=False)
+                self._settle(claim)
+                return
+            except BaseException as error:
+                self.abandon(claim)
+                if not isinstance(error, Unavailable):
+                    raise
+                log.warning("could not release %s, retrying: %s", claim.description, error)
+        await claim.wait_released(deadline_s - self._background.now())
 
-    def _check_lease(self, claim: Claim, lease: Lease) -> None:
-        """Report the lease if it is lost, or else check it again at its expiry time."""
-        if lease.lost:
-            self._untrack_lease(claim, lease)
-            claim.loss_reported = True
-            claim.report_loss()
-            if not claim.is_block:  # The caller need not release a lost lock to acquire it again.
-                self._end(claim)
-        elif lease.expires_s < math.inf:
-            remaining_s = max(lease.expires_s - self._background.now(), 0.001)
-            if self._lease_timeouts is None:
-                self._lease_timeouts = Timeouts(asyncio.get_running_loop())
-            claim.on_timeout = partial(self._check_lease, claim, lease)
-            claim.timer = self._lease_timeouts.start(remaining_s, claim.on_timeout)
+    def abandon(self, claim: Claim) -> None:
+        """Have the background thread settle a claim. This takes no mutex, to suit finalizers."""
+        self._watchdog.forget(claim)
+        if not (claim.is_abandoned or claim.is_released):
+            claim.is_ended = claim.is_abandoned = True
+            self._ending[claim] = None
+            self._background.call_soon(self._start_cleanup, claim)
 
-    def _untrack_lease(self, claim: Claim, lease: Lease) -> None:
-        claim.is_tracked = False
-        self._renewer.remove(lease)
-        if claim.timer is not None and claim.on_timeout is not None:
-            claim.timer.cancel(claim.on_timeout)
-        claim.on_timeout = None
+    def _start_cleanup(self, claim: Claim) -> None:
+        if claim.lease is not None:
+            self._renewer.remove(claim.lease)
+        if claim in self.unsettled:
+            self._cleanups.start(claim)
+        else:
+            self._ending.pop(claim, None)
+
+    def _settle(self, claim: Claim) -> None:
+        claim.is_ended = claim.is_released = True
+        self._ending.pop(claim, None)
+        self._watchdog.forget(claim)
+        if self.unsettled.pop(claim, False):  # The caller and the background thread may both try.
+            claim.close_request()
+            if claim.has_mutexes:
+                claim.mutexes.release(claim.spec.names)
+            for hold in list(claim.holds):  # The caller may never release a lost hold.
+                self.holds.unlink(hold)
+            claim.report_change()
+
+    def _on_lost(self, claim: Claim) -> None:
+        claim.report_change()
+        # A block ends its own claim once it has been canceled. Other callers need not release a
+        # lost lock to acquire it again.
+        if not claim.is_block:
+            self.abandon(claim)
 
     # Closing
 
-    async def _close(self) -> None:
-        """End all claims, wait briefly for their releases, and close the connections."""
-        self.closed = True
-        all_lost = all(claim.loss_reported for claim in self._claims)
-        for claim in list(self._claims):
-            if claim.is_acquiring:
-                claim.fail(RuntimeError("this LockClient was closed"))
-                self._end(claim)
-            # The lease will no longer be renewed, so report it as lost.
-            if claim.is_tracked and claim.lease is not None:
-                claim.lease.mark_lost()
-                self._check_lease(claim, claim.lease)
-            if not claim.is_block:  # A block ends its own claim, once it has been canceled.
-                self._end(claim)
-        tasks = [claim.task for claim in self._claims if claim.task is not None]
-        if tasks:
-            _, unfinished = await asyncio.wait(
-                tasks, timeout=LOST_RELEASE_TIMEOUT_S if all_lost else RELEASE_TIMEOUT_S
-            )
-            for claim in self._claims:
-                if claim.task is not None and claim.task in unfinished:
-                    log.warning(
-                        "could not release lock %s before closing; it stays held until its lease, "
-                        "if any, expires",
-                        ", ".join(claim.spec.names),
-                    )
-                    claim.abandoned = True
-                    claim.task.cancel()
-            await asyncio.wait(tasks)
-        await self._renewer.close()
+    async def close(self) -> None:
+        """Mark the locks of running blocks as lost, release all locks and stop the thread."""
+        caller = self.caller_loop()
+        closed: asyncio.Future[None] = caller.loop.create_future()
+
+        def start_closing() -> None:
+            self._closing = asyncio.create_task(self._close())
+            self._closing.add_done_callback(lambda _: caller.call_soon(wake, closed))
+            self._closing.add_done_callback(lambda _: self._background.stop())
+
+        self._background.call_soon(start_closing)
+        await closed
+        self._background.join()
         await self._protocol.cluster.close()
 
+    def detach_after_fork(self) -> None:
+        """Mark all leases as lost, because a forked child holds none of its parent's locks."""
+        self._is_closed = True
+        self._background.disconnect_after_fork()
+        for claim in list(self.unsettled):
+            if claim.lease is not None:
+                claim.lease.mark_lost()
 
-def _resolve(future: asyncio.Future[T], result: T, error: Exception | None) -> None:
-    if not future.done():
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(result)
+    async def _close(self) -> None:
+        """End all claims on the background thread, wait briefly for them, and disconnect."""
+        self._is_closed = True
+        claims = list(self.unsettled)
+        are_lost = all(claim.is_lost for claim in claims)
+        for claim in claims:
+            if claim.task is not None:
+                claim.is_ended = True
+                claim.caller_loop.call_soon(claim.interrupt)
+            elif claim.lease is not None and not claim.is_ended:
+                claim.lease.mark_lost()  # The lease will no longer be renewed.
+                self._on_lost(claim)
+        await self._renewer.close()
+        await self._wait_for_releases(
+            claims, LOST_RELEASE_TIMEOUT_S if are_lost else RELEASE_TIMEOUT_S
+        )
+        for claim in list(self.unsettled):
+            log.warning(
+                "could not release lock %s before closing; it stays held until its lease, if any, "
+                "expires",
+                claim.description,
+            )
+            claim.is_released = True
+            claim.report_change()
+        if tasks := list(self._cleanups.tasks.values()):
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        await self._background_protocol.cluster.close()

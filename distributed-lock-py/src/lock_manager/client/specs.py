@@ -65,6 +65,11 @@ class LockSpec(msgspec.Struct, frozen=True):
         """Whether other callers may hold one of the locks at the same time."""
         return any(lock_type != "exclusive" for lock_type in self.types.values())
 
+    @property
+    def is_interchangeable(self) -> bool:
+        """Whether any two holds of these locks are equivalent, like equal permits."""
+        return "exclusive" not in self.types.values()
+
     def covers(self, other: LockSpec) -> bool:
         """Return whether a hold of these locks grants everything that `other` requests."""
         return all(
@@ -124,6 +129,21 @@ def build_options(
     if value is not None:
         fields["value"] = _check_text(value, "value", MAX_VALUE_BYTES)
     return Options(total_wait_ms, has_explicit_wait, lease_ms, reentrant, fields)
+
+
+def acquire_wait_ms(spec: LockSpec, blocking: bool, timeout: Duration | None) -> int | None:
+    """Return the wait for the arguments of `acquire`, which follow `threading.Lock.acquire`."""
+    has_timeout = timeout is not None and timeout != -1
+    if not blocking:
+        if has_timeout:
+            raise InvalidArgument("timeout", "cannot be given for a non-blocking call")
+        return 0
+    if timeout is None or not has_timeout:
+        return spec.options.wait_ms if spec.options.has_explicit_wait else None
+    try:
+        return None if timeout == math.inf else to_milliseconds(timeout, "timeout")
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument("timeout", str(error)) from None
 
 
 def single_lock(name: object, item: Mapping[str, Any], options: Options) -> LockSpec:

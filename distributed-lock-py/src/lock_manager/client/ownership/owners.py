@@ -1,7 +1,7 @@
 """The owner of a hold.
 
 A hold belongs to the thread or task that acquired it, in its `contextvars` context. `owner=`
-overrides that. `_inspection` narrows the default to one job or generator of the thread or task.
+overrides that. `scopes` narrows the default to one job or generator of the thread or task.
 
 A worker is the running task, or the current thread outside a task.
 """
@@ -12,11 +12,13 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Hashable
+from itertools import count
 from types import FrameType, FunctionType, MethodType
 from typing import Any, TypeVar, cast
 
-from lock_manager.client._inspection import Scope, Stack, is_generator, read_stack
 from lock_manager.client.errors import InvalidArgument
+from lock_manager.client.ownership import tasks
+from lock_manager.client.ownership.scopes import Scope, Stack, is_generator, read_stack
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -31,6 +33,8 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
+serial_numbers = count()
+"""The source of the numbers that order holds, lookups and owners by their creation."""
 
 
 def _current_task() -> object:
@@ -71,6 +75,7 @@ class Lookup:
         self.task = _current_task()
         self.worker = self.task or _thread.token
         self.function = None if frame is None else frame.f_code
+        self.number = next(serial_numbers)
         self.call_count = 0
 
 
@@ -81,30 +86,45 @@ class LookupTarget:
     _lookup: Lookup | None
 
 
-class _RecordingMethod:
-    """A proxy for a function. `mock.create_autospec` omits `self` only if it looks like one."""
+class _RecordingFunction:
+    """A proxy for a function. Each lookup of its method binds a copy that remembers the lookup.
 
-    __class__: Any = FunctionType
+    The copies are equal, so the methods compare, hash and pickle like ordinary bound methods.
+    """
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    __class__: Any = FunctionType  # `inspect` and `mock.create_autospec` check for this.
+
+    def __init__(self, function: Callable[..., Any], lookup: Lookup | None = None) -> None:
         self.__wrapped__ = function
+        self.__doc__ = function.__doc__
+        self._lookup = lookup
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)
 
+    def __eq__(self, other: object) -> bool:
+        return self.__wrapped__ is getattr(other, "__wrapped__", other)
+
+    def __hash__(self) -> int:
+        return hash(self.__wrapped__)
+
     def __get__(self, target: LookupTarget | None, owner: type | None = None) -> object:
         if target is None:
             return self.__wrapped__
-        # The alias shares all other attributes, and the result is still an ordinary bound method.
-        alias = object.__new__(type(target))
-        alias.__dict__ = target.__dict__
-        alias._lookup = Lookup(calling_frame())
-        return MethodType(self.__wrapped__, alias)
+        return MethodType(_RecordingFunction(self.__wrapped__, Lookup(calling_frame())), target)
+
+    def __call__(self, target: LookupTarget, /, *args: Any, **kwargs: Any) -> Any:
+        alias = object.__new__(type(target))  # It shares all attributes except `_lookup`.
+        alias.__dict__, alias._lookup = target.__dict__, self._lookup
+        return self.__wrapped__(alias, *args, **kwargs)
+
+
+_PROXY_CODE = _RecordingFunction.__call__.__code__
 
 
 def records_lookup(method: F) -> F:
     """Decorate a method, so that `self._lookup` describes where it was looked up."""
-    return cast("F", _RecordingMethod(method))
+    return cast("F", _RecordingFunction(method))
 
 
 class Caller:
@@ -119,7 +139,7 @@ class Caller:
     def __init__(
         self, frame: FrameType | None, name: Hashable, lookup: Lookup | None, *, is_async: bool
     ) -> None:
-        self.frame = frame
+        self.frame = frame.f_back if frame is not None and frame.f_code is _PROXY_CODE else frame
         self.name = name
         self.is_async = is_async
         self.task = _current_task()
@@ -159,6 +179,7 @@ class Owner:
 
     def __init__(self, caller: Caller, *, is_statement: bool) -> None:
         self.name = caller.name
+        self.number = next(serial_numbers)
         self.task, self.worker, self.runner = caller.task, caller.worker, caller.runner
         self.delegation = caller.delegation
         self.occupies_worker = is_statement and not is_generator(caller.frame)
@@ -172,6 +193,15 @@ class Owner:
         """The worker that has had a helper acquire the lock, or None."""
         lookup = self.delegation
         return lookup.worker if lookup and lookup.call_count == 1 and self.name is None else None
+
+    @property
+    def is_in_generator(self) -> bool:
+        """Whether the hold belongs to an unfinished generator, which any task may resume."""
+        return self.scope is not None and self.scope.stream is not None
+
+    def find_task(self, first_task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
+        """Return the task that runs that generator's block now. `first_task` has entered it."""
+        return None if self.scope is None else tasks.find_task(self.scope, first_task)
 
     def matches(self, caller: Caller, *, is_in_context: bool, is_exact: bool = True) -> bool:
         """Return whether the caller is this owner. See `_Call.is_same_job` for `is_exact`."""

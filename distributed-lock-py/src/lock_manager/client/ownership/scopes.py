@@ -1,11 +1,10 @@
-"""Compatibility with release 0.4.0, in which one thread or task can run several callers.
+"""The inference of which code on one thread or task shares a hold. Do not add rules to it.
 
-That release promises that the jobs of a pool and suspended generators do not share a hold, even on
-one thread and in one context. Only the call stack shows these boundaries. This module contains all
-inspection of the application, and a lock with `owner=` does not use it.
+The jobs of a pool and suspended generators do not share a hold, even on one thread and in one
+context. Only the call stack shows these boundaries. A lock with `owner=` does not use this module.
 
-Jobs are recognized by the identity of frames and by the names in code objects. Garbage is collected
-only while a suspended generator has a hold. No frame is ever modified. These are the rules:
+Jobs are recognized by the identity of frames and by the names in code objects. No frame is ever
+modified. These are the rules:
 
 * The innermost call that is still running since the grant decides. It shares the hold if it calls
   the acquiring function by name, or has moved on to another place. Otherwise it is a pool's loop. A
@@ -20,28 +19,19 @@ only while a suspended generator has a hold. No frame is ever modified. These ar
 
 from __future__ import annotations
 
-import asyncio
-import dis
 import gc
 import inspect
-import logging
 import queue
 import threading
-import time
 import weakref
-from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from functools import lru_cache, partial
-from itertools import groupby, islice
-from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType, MethodType
+from types import CodeType, FrameType, MethodType
 from typing import Any
 
-from lock_manager.vendor.nodekit.client.background import start_native_thread
-
-MIN_COLLECTION_INTERVAL_S = 1.0
-MAX_COLLECTION_CPU_SHARE = 0.02
+from lock_manager.client.ownership import bytecode
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
@@ -61,8 +51,6 @@ _COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _POOL_NAMES = frozenset().union(
     *map(dir, (queue.Queue, deque, Future, threading.Semaphore, threading.Event, threading.Thread))
 )
-
-log = logging.getLogger(__name__)
 
 _Path = tuple[tuple[CodeType, int], ...]
 Stack = dict[int, FrameType]
@@ -84,9 +72,6 @@ def read_stack(frame: FrameType | None, *, is_async: bool) -> Stack:
 def is_generator(frame: FrameType | None) -> bool:
     """Return whether a frame can be suspended while its thread or task runs other code."""
     return frame is not None and bool(frame.f_code.co_flags & _GENERATOR_FLAGS)
-
-
-# Jobs
 
 
 class _Call:
@@ -139,16 +124,16 @@ class _Call:
         return (
             (self.is_acquirer and not (is_exact and self.helpers))
             or self.module in _REQUEST_MODULES
-            or _site(self.code, self.offset) != _site(self.code, frame.f_lasti)
+            or bytecode.site(self.code, self.offset) != bytecode.site(self.code, frame.f_lasti)
             or (self.is_acquirer and self._calls_helpers_by_name())
         )
 
     def _calls_helpers_by_name(self) -> bool:
-        names, is_named = _called_names(self.code, self.offset), True
+        names, is_named = bytecode.called_names(self.code, self.offset), True
         for code, offset in self.helpers:  # One that is not named may be a decorator's wrapper.
             name = _split_name(code.co_qualname)[0]
             if is_named := name in names or (is_named and name in _COMPREHENSIONS):
-                names = _called_names(code, offset)
+                names = bytecode.called_names(code, offset)
         return is_named
 
 
@@ -163,6 +148,7 @@ class Scope:
     Attributes:
         can_move: Whether a generator is involved, which any thread or task may resume.
         keys: The keys of a `Stack` that can share the hold from another context.
+        exit_stacks: The exit stacks that have entered the block.
     """
 
     def __init__(
@@ -175,7 +161,7 @@ class Scope:
         self._helper_count = 0  # How many of the first calls are named by the next one.
         self._streams: list[_Call] = []  # Those that have `is_stream`.
         self._job: _Call | None = None  # The call with which a standard pool runs the job.
-        self._exit_stacks: list[weakref.ref[object]] = []  # Those that have entered the block.
+        self.exit_stacks: list[weakref.ref[object]] = []
         if is_statement and frame is not None:
             self.add_block(frame)
             if not self.can_move:
@@ -191,7 +177,7 @@ class Scope:
     def _add_calls(self, innermost: FrameType | None, acquirer: CodeType | None) -> None:
         """Record the enclosing calls, and pin as few as possible.
 
-        A pinned frame keeps its variables after it has returned, until `Sweeper` drops it. The
+        A pinned frame keeps its variables after it has returned, until `sweep` drops it. The
         consumer of a generator is not pinned, so that dropping the generator releases the lock.
         """
         calls, may_pin = self._calls, True
@@ -209,7 +195,7 @@ class Scope:
                     callee, helpers = code, ((code, frame.f_lasti),)
                     # A context manager keeps the hold in its own block, even after `pop_all`.
                     if not _is_called_by_enter(frame):
-                        self._exit_stacks.append(weakref.ref(frame.f_locals["self"]))
+                        self.exit_stacks.append(weakref.ref(frame.f_locals["self"]))
                 continue
             is_direct = _is_acquirer(frame, acquirer, None) or (
                 frame is innermost and acquirer is not None and "acquire" in code.co_names
@@ -252,7 +238,7 @@ class Scope:
 
     def spans_task(self, *, is_exact: bool) -> bool:
         """Return whether all code that the acquiring task can run now shares the hold."""
-        if self.can_move or self._exit_stacks:
+        if self.can_move or self.exit_stacks:
             return False
         for call in self._calls[: self._helper_count + 1]:
             if (frame := call.frame) is not None and not call.has_returned:
@@ -279,14 +265,14 @@ class Scope:
         """Return whether the calls on `stack` share the hold."""
         if any(key in stack and stack[key].f_code is code for key, code in self._blocks.items()):
             return True
-        if self._exit_stacks:
+        if self.exit_stacks:
             self.unpin_returned_calls()  # Their variables may refer to the exit stacks.
-            if any(exit_stack() is None for exit_stack in self._exit_stacks):
+            if any(exit_stack() is None for exit_stack in self.exit_stacks):
                 return False  # `pop_all` has moved the hold to a stack that any thread may own.
         is_owner = is_same_worker and is_in_context
         steps_stream = False
         for call in self._calls:
-            body = _loop_body(call.code, call.offset) if steps_stream else None
+            body = bytecode.loop_body(call.code, call.offset) if steps_stream else None
             if steps_stream and body is None:
                 return False  # After `next`, the generator may have passed to another thread.
             if frame := call.find(stack):
@@ -315,19 +301,6 @@ class Scope:
                 frames.append(call.frame)
                 call.frame = None
         return frames
-
-    def find_task(self, first_task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-        """Return the task that runs the block of `stream` now. `first_task` has entered it."""
-        stream = self.stream
-        exit_stack_ids = {id(each()) for each in self._exit_stacks if each() is not None}
-        for coroutine, frame in _active_calls(first_task and first_task.get_coro()):
-            # The generator may have filled an exit stack that belongs to its consumer.
-            if frame is stream or exit_stack_ids.intersection(map(id, gc.get_referents(coroutine))):
-                return first_task
-        for task in asyncio.all_tasks():
-            if any(frame is stream for _, frame in _active_calls(task.get_coro())):
-                return task
-        return None
 
 
 def _job_frames(frame: FrameType | None) -> Iterator[FrameType]:
@@ -393,212 +366,3 @@ def _runs(value: Any, code: CodeType) -> bool:
     while type(value) in (partial, MethodType):
         value = value.func if type(value) is partial else value.__func__
     return type(value) is type(_runs) and value.__code__ is code
-
-
-@lru_cache(maxsize=1024)
-def _site(code: CodeType, offset: int) -> object:
-    """Return a value that identifies the place in the source of the instruction at `offset`.
-
-    One call can have several offsets, because the compiler duplicates the conditions of loops and
-    the interpreter specializes calls. The items of a `with` statement can share one position, so
-    the preceding position is part of the result.
-    """
-    positions = islice(code.co_positions(), offset // 2 + 1)
-    return [position for position, _ in groupby(positions)][-2:]
-
-
-@lru_cache(maxsize=1024)
-def _called_names(code: CodeType, offset: int) -> frozenset[str]:
-    """Return the functions that the call at `offset` names.
-
-    In `for step in (begin, work): step()`, the variable stands for the names in the literal.
-    """
-    steps = [step for step in dis.Bytecode(code) if step.opname != "EXTENDED_ARG"]
-    names = _names_within(steps, next(step for step in reversed(steps) if step.offset <= offset))
-    for literal, _, loop, target in zip(steps, steps[1:], steps[2:], steps[3:], strict=False):
-        if (
-            literal.opname in ("BUILD_TUPLE", "BUILD_LIST")
-            and loop.opname == "FOR_ITER"
-            and loop.offset < offset < loop.argval
-            and not names.isdisjoint(_operands(target))
-        ):
-            names |= _names_within(steps, literal)
-    functions = (each.co_name for each in code.co_consts if isinstance(each, CodeType))
-    return frozenset(names.intersection((*code.co_names, *code.co_freevars, *functions)))
-
-
-def _names_within(steps: list[dis.Instruction], expression: dis.Instruction) -> set[str]:
-    """Return the names on the source lines of an expression."""
-    first, last, _, _ = expression.positions or dis.Positions()
-    lines = range(first, last + 1) if first and last else ()
-    return {
-        name
-        for step in steps
-        if step.positions and step.positions.lineno in lines
-        for name in _operands(step)
-    }
-
-
-def _operands(step: dis.Instruction) -> list[str]:
-    values = step.argval if isinstance(step.argval, tuple) else (step.argval,)
-    return [value for value in values if isinstance(value, str)]
-
-
-# Loops over generators
-
-
-class _FlowGraph:
-    """The instructions of a function, and the ways in which control passes between them."""
-
-    _FINAL = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
-    _UNCONDITIONAL = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
-
-    def __init__(self, code: CodeType) -> None:
-        bytecode: Any = dis.Bytecode(code)
-        self.instructions: list[dis.Instruction] = list(bytecode)
-        self.offsets = [*(each.offset for each in self.instructions), len(code.co_code)]
-        self._handlers = bytecode.exception_entries
-
-    def index_at(self, offset: int) -> int:
-        return bisect_right(self.offsets, offset) - 1
-
-    def trace(self, start: int, depth: int, floor: int, stop: int | None) -> dict[int, int]:
-        """Return the depth of the value stack before each instruction that `start` leads to.
-
-        A path ends at `stop`, or when it removes one of the lowest `floor` values.
-        """
-        depths: dict[int, int] = {}
-        pending = [(start, depth)]
-        while pending:
-            index, depth = pending.pop()
-            if index not in depths and index != stop and depth >= floor:
-                depths[index] = depth
-                pending += self._successors(index, depth, floor)
-        return depths
-
-    def _successors(self, index: int, depth: int, floor: int) -> Iterator[tuple[int, int]]:
-        step = self.instructions[index]
-        for handler in self._handlers:
-            if handler.start <= step.offset < handler.end and handler.depth >= floor:
-                yield self.index_at(handler.target), handler.depth + 1 + handler.lasti
-        if step.opname in self._FINAL or (step.opname == "SWAP" and depth - step.argval < floor):
-            return
-        effect = partial(dis.stack_effect, step.opcode, step.arg)
-        if step.opcode in dis.hasjrel and step.opname != "END_ASYNC_FOR":
-            yield self.index_at(step.argval), depth + effect(jump=True)
-        if step.opname not in self._UNCONDITIONAL:
-            # Before Python 3.13, the effect omits the value with which a generator is started.
-            yield (
-                index + 1,
-                depth + (1 if step.opname == "RETURN_GENERATOR" else effect(jump=False)),
-            )
-
-
-@lru_cache(maxsize=1024)
-def _loop_body(code: CodeType, offset: int) -> frozenset[int] | None:
-    """Return the offsets that run on behalf of the generator which is stepped at `offset`.
-
-    The result is the body of a loop, an empty set for `yield from`, and otherwise None. The body is
-    the code that runs while the iterator is on the value stack, wherever the compiler has put it.
-    """
-    graph = _FlowGraph(code)
-    head = graph.index_at(offset)
-    step, start = graph.instructions[head], head + 1
-    if step.opname == "SEND":
-        start = graph.index_at(step.argval)
-        while graph.instructions[head].opname in ("SEND", "LOAD_CONST", "EXTENDED_ARG"):
-            head -= 1
-    kind = graph.instructions[head].opname
-    if kind not in ("FOR_ITER", "GET_ANEXT"):
-        return frozenset() if kind == "GET_YIELD_FROM_ITER" else None
-    depths = graph.trace(0, 0, 0, None)
-    body = graph.trace(start, depths[start], depths[head], head)
-    return frozenset().union(*(range(*graph.offsets[index : index + 2]) for index in body))
-
-
-def _active_calls(awaitable: object) -> Iterator[tuple[object, FrameType]]:
-    """Yield a suspended coroutine and all that it awaits or iterates over, with their frames."""
-    if isinstance(awaitable, CoroutineType):
-        frame, awaited = awaitable.cr_frame, awaitable.cr_await
-    elif isinstance(awaitable, AsyncGeneratorType):
-        frame, awaited = awaitable.ag_frame, awaitable.ag_await
-    elif isinstance(awaitable, GeneratorType):
-        frame, awaited = awaitable.gi_frame, awaitable.gi_yieldfrom
-    elif isinstance(awaitable, Coroutine | Generator):
-        # A built-in wrapper, such as the result of `anext`, has no attribute for its target.
-        referents = gc.get_referents(awaitable)
-        targets = (item for item in referents if isinstance(item, AsyncGeneratorType | Coroutine))
-        frame, awaited = None, next(targets, None)
-    else:
-        return
-    if frame is not None:
-        yield awaitable, frame
-        for generator in _iterated_generators(awaitable, frame):
-            yield from _active_calls(generator)
-    yield from _active_calls(awaited)
-
-
-def _iterated_generators(coroutine: object, frame: FrameType) -> list[object]:
-    """Return the generators of the `async for` loops that a suspended coroutine is inside.
-
-    A loop keeps its generator on the value stack. The coroutine therefore refers to that generator
-    once more than its variables do.
-    """
-    generators: list[object] = [
-        item for item in gc.get_referents(coroutine) if isinstance(item, AsyncGeneratorType)
-    ]
-    if not generators:
-        return []
-    variables, code = frame.f_locals, frame.f_code
-    values = [variables.get(name) for name in code.co_varnames if name not in code.co_cellvars]
-    return [
-        generator
-        for generator in generators
-        if generators.count(generator) > sum(value is generator for value in values)
-    ]
-
-
-# Abandoned generators and frames
-
-
-class Sweeper:
-    """The cleanup that follows each renewal of leases.
-
-    A web framework does not close the generator of a streaming response whose client has
-    disconnected. The generator stays in a reference cycle, and a quiet process may not collect that
-    for hours. Its lease would be renewed all that time.
-    """
-
-    def __init__(self) -> None:
-        self._collection_due_s = 0.0
-
-    def sweep(self, scopes: Iterable[Scope], *, may_collect: bool) -> None:
-        """Drop the frames of ended calls, and collect garbage if a generator may be abandoned."""
-        frames, has_suspended_stream = [], False
-        for scope in scopes:
-            frames += scope.unpin_returned_calls()
-            if may_collect and (stream := scope.stream) is not None and stream.f_back is None:
-                has_suspended_stream = True
-        if frames:
-            self._start(frames.clear)
-        now_s = time.monotonic()
-        if has_suspended_stream and now_s >= self._collection_due_s and gc.isenabled():
-            self._collection_due_s = now_s + MIN_COLLECTION_INTERVAL_S
-            self._start(self._collect)
-
-    @staticmethod
-    def _start(function: Callable[[], None]) -> None:
-        try:
-            # The application's finalizers may block, which must not delay the renewals.
-            start_native_thread(function, "lock garbage collection")
-        except RuntimeError as error:  # Python 3.12 and later start no threads during shutdown.
-            log.debug("cannot collect abandoned generators: %s", error)
-
-    def _collect(self) -> None:
-        started_cpu_s = time.thread_time()
-        gc.collect()
-        pause_s = (time.thread_time() - started_cpu_s) / MAX_COLLECTION_CPU_SHARE
-        self._collection_due_s = time.monotonic() + max(MIN_COLLECTION_INTERVAL_S, pause_s)
-
-
-sweeper = Sweeper()

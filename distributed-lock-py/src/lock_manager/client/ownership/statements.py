@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import FrameType, TracebackType
 from typing import Any, Generic, TypeVar
 
-from lock_manager.client.owners import calling_frame
+from lock_manager.client.ownership.owners import calling_frame
 
 R = TypeVar("R")
 ExitMethod = Callable[[type[BaseException] | None, BaseException | None, TracebackType | None], R]
@@ -24,7 +24,7 @@ class Statement:
     """One execution of a `with` statement, or one entry of an exit stack.
 
     Attributes:
-        is_direct: Whether it is a `with` statement. An exit stack looks the method up on the class.
+        is_direct: Whether it is a `with` statement, and not an exit stack.
         call_site: Identifies the call that looked up the exit method.
         exit_method: The statement's own exit method.
         hold: What the statement has acquired.
@@ -71,7 +71,11 @@ class PairedExit(Generic[R]):
         self._method = method
 
     def __get__(self, lock: object, owner: type | None = None) -> ExitMethod[R]:
-        statement = Statement(calling_frame(), is_direct=lock is not None)
+        frame, is_direct = calling_frame(), lock is not None
+        # In Python 3.15, an exit stack binds the method through a helper, which calls `inspect`.
+        if frame is not None and frame.f_globals.get("__name__") == "inspect":
+            frame, is_direct = frame.f_back and frame.f_back.f_back, False
+        statement = Statement(frame, is_direct=is_direct)
         arguments = () if lock is None else (lock,)
         method = functools.partial(self._method, *arguments, statement=statement)
         statement.exit_method = weakref.ref(method)

@@ -1,0 +1,40 @@
+"""The release of whatever a canceled, failed or abandoned claim has left on the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from lock_manager.client.protocol import Acquisition, LockProtocol
+
+A = TypeVar("A", bound=Acquisition)
+
+
+class Cleanups(Generic[A]):
+    """The cleanups in progress. Use this object only on the background loop.
+
+    Args:
+        protocol: The protocol to use on the background loop.
+        settle: Called with each claim whose cleanup has succeeded.
+
+    Attributes:
+        tasks: The task of each claim. It retries until the cluster responds.
+    """
+
+    def __init__(self, protocol: LockProtocol, settle: Callable[[A], None]) -> None:
+        self.tasks: dict[A, asyncio.Task[None]] = {}
+        self._protocol = protocol
+        self._settle = settle
+
+    def start(self, claim: A) -> None:
+        """Start the cleanup of a claim, unless it is running."""
+        if claim not in self.tasks:
+            self.tasks[claim] = asyncio.create_task(self._clean_up(claim))
+
+    async def _clean_up(self, claim: A) -> None:
+        try:
+            await self._protocol.clean_up(claim)
+            self._settle(claim)
+        finally:
+            del self.tasks[claim]

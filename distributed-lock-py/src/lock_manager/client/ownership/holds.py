@@ -1,0 +1,98 @@
+"""`Hold`, one acquisition by one owner. Each client adds the means to release it."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from lock_manager.client.claims import CallerClaim
+from lock_manager.client.ownership.owners import Caller, serial_numbers
+
+if TYPE_CHECKING:
+    from lock_manager.client.ownership.attempts import Attempt
+
+C = TypeVar("C", bound=CallerClaim)
+H = TypeVar("H")
+
+
+class Hold(Generic[C, H]):
+    """One successful acquisition through a lock object. Reentrant holds share a claim.
+
+    Attributes:
+        handle: The application's handle. It is set once the lock is granted.
+        is_block: Whether the hold began with entering a block, and not with `acquire`.
+        is_direct: Whether that block is a `with` statement on the lock itself.
+        number: A serial number, which is higher for later holds.
+        first_number: The number of the first of the holds that the owner has through this object.
+        is_active: Whether the hold has been granted and has not ended.
+        is_listed: Whether requests through other lock objects can find the hold.
+        has_shared_handle: Whether `acquire_handle` has returned the handle.
+        is_exchanged: Whether the hold ends although its owner may go on to use another. Another
+            caller releases the permit in place of its own, or the owner has replaced a lost hold.
+        was_released_by_handle: Whether the exit of the hold's block has nothing left to release.
+        keys: The keys under which `client_holds` stores the hold.
+    """
+
+    handle: H
+    is_active = is_listed = has_shared_handle = is_exchanged = was_released_by_handle = False
+    keys: Sequence[Hashable] = ()
+
+    def __init__(self, attempt: Attempt, claim: C) -> None:
+        self.claim = claim
+        self.owner = attempt.owner
+        self.lock_holds = attempt.lock_holds
+        self.client_holds = attempt.client_holds
+        self.is_block = attempt.is_block
+        self.is_direct = attempt.is_direct
+        self.number = self.first_number = next(serial_numbers)
+        if attempt.statement is not None:
+            attempt.statement.hold = self
+
+    @property
+    def needs_context(self) -> bool:
+        """Whether later code in the hold's context may have to find the hold there."""
+        scope = self.owner.scope
+        if not self.is_listed:
+            return self.is_exchanged  # See `LockHolds.remember_replaced`.
+        return self.is_direct if scope is None else not scope.has_left_context
+
+    def add_block(self, frame: FrameType | None) -> None:
+        """Share the hold with a generator that ends before the hold does."""
+        if frame is not None and self.owner.scope is not None:
+            self.owner.scope.add_block(frame)
+            if self.is_listed:
+                self.client_holds.add(self)
+
+    def join_claim(self) -> bool:
+        """Add the hold to its claim. Return false if the claim's last hold has already ended."""
+        claim = self.claim
+        with claim.holds_mutex:
+            if not claim.is_closed:
+                claim.holds.add(self)
+            return not claim.is_closed
+
+    def end(self) -> bool:
+        """End the hold, and return whether its claim has no other. This can be repeated."""
+        self.is_active = False
+        self.lock_holds.discard(self)
+        self.client_holds.discard(self)
+        claim = self.claim
+        with claim.holds_mutex:
+            claim.holds.discard(self)
+            claim.is_closed = not claim.holds
+            return claim.is_closed
+
+
+AnyHold = Hold[Any, Any]
+T = TypeVar("T", bound=AnyHold)
+
+
+def select_owned(candidates: dict[T, bool], caller: Caller) -> list[T]:
+    """Return the caller's holds, oldest first. Each candidate has whether it is in the context."""
+    holds = [
+        hold
+        for hold, is_in_context in candidates.items()
+        if hold.owner.matches(caller, is_in_context=is_in_context) and hold.is_active
+    ]
+    return sorted(holds, key=lambda hold: hold.number)

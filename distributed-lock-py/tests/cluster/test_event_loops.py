@@ -1,0 +1,145 @@
+"""Tests of the asyncio client on event loops that are blocked, short-lived or concurrent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import lock_manager
+from lock_manager import blocking
+from lock_manager.client.cluster import Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+
+@pytest.fixture
+def name(request):
+    return request.node.name
+
+
+@pytest.fixture
+def other(lock_cluster):
+    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
+        yield client
+
+
+@pytest.fixture
+async def client(lock_cluster):
+    async with lock_manager.LockClient(lock_cluster.urls) as client:
+        yield client
+
+
+async def test_requests_are_sent_from_the_callers_thread(client, name, monkeypatch):
+    senders, post = set(), Cluster.post
+
+    def record(cluster, path, body, **options):
+        senders.add((path, threading.current_thread()))
+        return post(cluster, path, body, **options)
+
+    monkeypatch.setattr(Cluster, "post", record)
+    monkeypatch.setattr("lock_manager.client.watchdog.Watchdog.watch", lambda *_: None)
+    lock = client.lock(name, ttl=600)
+    async with lock:
+        pass
+    await lock.acquire()
+    await lock.release()
+    assert senders == {(path, threading.current_thread()) for path in ("/acquire", "/release")}
+
+
+@pytest.mark.parametrize("form", ["dropped", "stored", "awaited by a task"])
+async def test_release_completes_while_the_loop_is_blocked(client, other, name, form):
+    lock = client.locks([name, f"{name}2"], ttl_ms=None)
+    held = await lock.acquire_handle()
+    release = lock.release()
+    if form == "dropped":
+        release = None
+    elif form == "awaited by a task":
+        release = asyncio.ensure_future(release)
+        await asyncio.sleep(0)
+    with other.locks([name, f"{name}2"], wait=60):
+        pass
+    if release is not None:
+        await release
+    assert not await held.wait_lost()
+
+
+async def test_stored_release_completes_on_a_running_loop(client, name):
+    lock = client.lock(name, ttl_ms=None)
+    await lock.acquire()
+    release = lock.release()
+    assert await lock.acquire(timeout=60)
+    await release
+    assert await client.holders(name)
+
+
+async def test_first_acquire_outlasts_a_block_longer_than_its_wait(client, name):
+    acquire = asyncio.create_task(client.lock(name, wait=2).acquire())
+    await asyncio.sleep(0)
+    time.sleep(3)  # noqa: ASYNC251 - block the loop
+    assert await acquire
+
+
+@pytest.mark.filterwarnings("error")
+def test_each_short_lived_loop_closes_its_connections(other, name):
+    @other.lock(name)
+    async def view():
+        return True
+
+    assert all(asyncio.run(view()) for _ in range(5))
+    other.close()
+    gc.collect()
+
+
+async def test_tasks_of_concurrent_loops_take_turns(client, name):
+    inside, tokens = [], []
+
+    async def work():
+        for _ in range(10):
+            async with client.lock(name, wait=60) as held:
+                inside.append(held)
+                await asyncio.sleep(0)
+                assert inside == [held]
+                tokens.append(inside.pop().fencing_token)
+
+    async def work_twice():
+        await asyncio.gather(work(), work())
+
+    await asyncio.gather(*(asyncio.to_thread(asyncio.run, work_twice()) for _ in range(3)), work())
+    assert tokens == sorted(set(tokens))
+    assert len(tokens) == 70
+
+
+async def test_loop_that_ends_leaves_no_hold_and_no_waiter(client, other, name):
+    async def start_and_return():
+        lock = client.lock(name, ttl_ms=None)
+        await lock.acquire()
+        waiting = asyncio.create_task(client.lock(name, lock_type="shared").acquire())
+        await client.holders(name)
+        lock.release()
+        return waiting
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(asyncio.run, start_and_return()).result().cancelled()
+    assert other.lock(name).acquire(timeout=60)
+
+
+async def test_closing_ends_a_wait_on_another_loop(client, other, name):
+    async def wait():
+        with pytest.raises(RuntimeError, match="closed"):
+            await client.lock(name, ttl_ms=None).acquire()
+        return asyncio.current_task().cancelling()
+
+    with other.lock(name, lock_type="shared"):
+        waiting = asyncio.ensure_future(asyncio.to_thread(asyncio.run, wait()))
+        reader = other.lock(name, lock_type="shared")
+        while await asyncio.to_thread(reader.acquire, False):  # A waiting writer keeps readers out.
+            reader.release()
+        await client.close()
+        assert await waiting == 0
+    assert not other.holders(name)
