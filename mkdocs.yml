@@ -89,7 +89,7 @@ nav:
           - Testing your program: testkit/README.md
       - Lock manager:
           - Python: distributed-lock-py/docs/python.md
-          - Owners: distributed-lock-py/docs/owners.md
+          - Owners and handovers: distributed-lock-py/docs/owners.md
           - Command: distributed-lock-py/docs/command.md
           - HTTP: distributed-lock-py/docs/http.md
       - Queue:
