@@ -5,6 +5,7 @@ After each upgrade, requests go to every node, so old and new nodes must exchang
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 
 from scripts.tests.released_data import wait_for_replica
 from scripts.tests.releases import MAIN_FILES, install, main_file_of, send, service_cluster
-from testkit.cluster import Cluster
+from testkit.cluster import Cluster, until
 from testkit.releases import LAST_RELEASE, LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -82,3 +83,43 @@ async def test_rolling_upgrade(service: str, version: str, tmp_path: Path) -> No
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)
+
+
+async def keeps_hold_after_withdrawn_renewal(cluster: Cluster, name: str) -> bool:
+    """Withdraw a renewal, check that all running nodes agree on the result, and return it."""
+    for request_id in (f"{name} first", name):
+        request = {"client_id": "ann", "request_id": request_id}
+        await send(cluster, 0, "/acquire", {"lock_name": name, **request})
+    await send(cluster, 0, "/withdraw", request)
+    await send(cluster, 0, "/acquire", {"lock_name": f"after {name}", "client_id": "ann"})
+    results = set()
+    for index in range(cluster.size):
+
+        async def read_locks(index: int = index) -> list[str] | None:
+            locks = (await send(cluster, index, "/locks?consistency=stale"))["locks"]
+            names = [lock["lock_name"] for lock in locks]
+            return names if f"after {name}" in names else None
+
+        results.add(name in await until(read_locks))
+    assert len(results) == 1, "the nodes have diverged"
+    return results.pop()
+
+
+async def test_lock_rules_change_only_after_the_last_upgrade(tmp_path: Path) -> None:
+    old_main_file = main_file_of("lock", LAST_VERSION)
+    async with service_cluster("lock", old_main_file, tmp_path) as cluster:
+        install(cluster, main_file_of("lock"))
+        for index, node in enumerate(cluster.nodes):
+            assert await node.terminate() == 0
+            node.start()
+            await cluster.ready(index)
+            for leader in range(cluster.size):
+                if (await send(cluster, leader, "/status"))["state"] != "LEADER":
+                    await send(cluster, leader, "/admin/transfer", {"target": f"node{leader + 1}"})
+                is_kept = await keeps_hold_after_withdrawn_renewal(cluster, f"{index}-{leader}")
+                assert is_kept == (index == cluster.size - 1)
+        install(cluster, old_main_file)
+        assert await cluster.nodes[0].terminate() == 0
+        shutil.rmtree(cluster.views[0].data_dir)
+        cluster.nodes[0].start()
+        await until(lambda: "upgrade the node" in cluster.nodes[1].output())

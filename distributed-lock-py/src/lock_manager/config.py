@@ -50,15 +50,15 @@ class Config(settings.NodeConfig):
     """The settings of a node.
 
     Attributes:
-        position: The node's position in `peers`, starting at 1. This is also its Raft ID. With
-            `--join=ADDR`, it is 0 until the node's store or the leader has supplied it.
+        position: The node's Raft ID. Until its store or the cluster has supplied one, this is its
+            position in `peers`, starting at 1, or 0 with `--join=ADDR`.
         has_peers_flag: Whether `--peers` was given.
     """
 
     addr: Address | None = addr_setting(default=None)
     advertise_addr: Address | None = advertise_addr_setting()
     peers: tuple[Address, ...] = peers_setting(
-        "A node's position in the list is its identity. With two ports, list the Raft addresses."
+        "A new cluster needs the same order on every node. With two ports, list the Raft addresses."
     )
     join: bool | tuple[Address, ...] = join_setting(
         "Without a value, the node takes its position from --peers and waits to be added.",
@@ -205,7 +205,7 @@ class Config(settings.NodeConfig):
             )
 
     def at_position(self, position: int) -> Config:
-        """Return a copy for a node with `--join=ADDR` whose position has become known."""
+        """Return a copy for a node whose position has become known."""
         config = copy(self)
         vars(config)["position"] = position
         return config

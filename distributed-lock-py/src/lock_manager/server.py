@@ -144,8 +144,9 @@ class _Server:
         """Run a node on each store that the gate allows, and return the exit status."""
         exit_code = None
         try:
-            has_position = self._config.position or await self._obtain_position()
+            has_position = await self._obtain_position()
             while has_position and exit_code is None and await self._wait_at_gate():
+                await self._obtain_position()  # The gate has received the peers' reports.
                 exit_code = await self._run_node(self._directory.open_store())
         except (StoreError, ConfigError) as error:
             await self._stop_listening()
@@ -155,8 +156,13 @@ class _Server:
         return exit_code or 0
 
     async def _obtain_position(self) -> bool:
-        """Take the position from the store or the leader. Return false if the node must stop."""
-        position = startup.stored_position(self._config.data_dir) or await self._join()
+        """Take the position from the most reliable source. Return false if the node must stop."""
+        position = (
+            self._directory.reported_position()
+            or startup.stored_position(self._config.data_dir)
+            or self._config.position
+            or await self._join()
+        )
         self._config = self._config.at_position(position)
         self._directory.assign_position(position)
         return position != 0

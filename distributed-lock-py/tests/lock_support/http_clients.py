@@ -1,7 +1,8 @@
 """Simulated clients that use the HTTP API directly, as described in docs/http.md.
 
 They use what the shipped client avoids: they disconnect while they wait, let leases expire and
-acquire locks in an order that deadlocks. Each request is repeated until its outcome is known.
+acquire locks in an order that deadlocks. They also withdraw repeated acquires. Each request is
+repeated until its outcome is known.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class HttpClients:
                 if (token := await self._acquire(client_id, name, lock_type, ttl_ms)) is None:
                     break
                 tokens[name] = token
+                if not ttl_ms:
+                    await self._repeat_and_withdraw(client_id, name, lock_type)
                 await asyncio.sleep(rng.uniform(0, 0.2))
             if ttl_ms and tokens and rng.random() < 0.4:
                 await self._renew(client_id, ttl_ms)
@@ -83,6 +86,17 @@ class HttpClients:
             return None
         self.history.ok(acquire, result["fencing_token"])
         return result["fencing_token"]
+
+    async def _repeat_and_withdraw(self, client_id: str, name: str, lock_type: str) -> None:
+        """Acquire a held lock again, and withdraw that request, perhaps before it arrives.
+
+        The history omits both requests, because they must not change the hold.
+        """
+        request = {"client_id": client_id, **self._new_request_id()}
+        await asyncio.gather(
+            self._send("/acquire", {"lock_name": name, "lock_type": lock_type, **request}),
+            self._send("/withdraw", request),
+        )
 
     async def _renew(self, client_id: str, ttl_ms: int) -> None:
         keepalive = self.history.invoke(client_id, "keepalive", "", {"ttl_ms": ttl_ms})

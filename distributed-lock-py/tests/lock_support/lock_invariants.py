@@ -87,6 +87,7 @@ def _check_holds(machine: LockMachine, *, allow_overdue: bool) -> None:
         assert 0 < hold.first_token <= hold.token <= table.last_token, (
             f"{hold.lock_name}: a hold has a token that was never issued"
         )
+        assert max(hold.copy_grants()) == hold.token, f"{hold.lock_name}: a token is uncounted"
         has_lease, awaits_reaping = hold.expires_ms > 0, hold.reap_ms > 0
         deadlines = [deadline_ms for deadline_ms in (hold.expires_ms, hold.reap_ms) if deadline_ms]
         assert hold.due_ms == min(deadlines, default=0), (

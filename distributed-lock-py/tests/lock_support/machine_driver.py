@@ -22,6 +22,7 @@ from lock_manager.core.locks.commands import (
     Release,
     ReleaseAll,
     Undelivered,
+    Withdraw,
     decode_batch,
     encode_batch,
     fingerprint,
@@ -97,6 +98,9 @@ class MachineDriver:
     def keepalive(self, client: str, ttl_ms: int = 0, **tokens: int) -> Any:
         """Renew leases. `tokens` lists fencing tokens by lock name."""
         return self.apply(Keepalive(client, ttl_ms, tokens))[0]
+
+    def withdraw(self, client: str, request_id: str) -> Any:
+        return self.apply(Withdraw(client, request_id))[0]
 
     def cancel(self, ticket: int) -> Any:
         return self.apply(Cancel(ticket))[0]

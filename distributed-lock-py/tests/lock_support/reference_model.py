@@ -56,6 +56,17 @@ class Claim(NamedTuple):
     keepers: frozenset[Caller] = frozenset()  # The callers that must finish before it is freed.
 
 
+@dataclass(eq=False)
+class Token:
+    """One fencing token of a hold, with the type and the permits that were last granted with it."""
+
+    type: str = ""
+    permits: int = 0
+    request_ids: list[str] = field(default_factory=list)  # Its requests that are not withdrawn.
+    listed_by: frozenset[Caller] = frozenset()  # The callers that have listed it.
+    predates_recovery: bool = False
+
+
 @dataclass
 class Holding:
     """One client's hold on one lock."""
@@ -73,8 +84,11 @@ class Holding:
     value: str = ""
     keep_until: int = 0  # When the minimum hold time ends.
     reserved_by: str = ""  # For a reservation, the former holder. `client` is then a unique name.
-    listed_by: frozenset[Caller] = frozenset()  # The callers that have listed its current token.
-    predates_recovery: bool = False
+    tokens: list[Token] = field(default_factory=lambda: [Token()])  # The last one is current.
+
+    @property
+    def listed_by(self) -> frozenset[Caller]:
+        return frozenset().union(*(token.listed_by for token in self.tokens))
 
     def matches(self, spec: LockSpec) -> bool:
         """Return whether this hold is exactly what `spec` requests."""
@@ -271,7 +285,7 @@ class ReferenceModel:
         self.cleared_clients.add(client)
         ticket = Ticket(ticket_number, request_id, self.now + wait_ms, self.epoch)
         reply = self.grant_or_queue(
-            client, specs, ttl, options, ticket if wait_ms else None, holding
+            client, specs, ttl, options, request_id, ticket if wait_ms else None, holding
         )
         if request_id and reply[0] == "queued":
             self.cached_replies[client, request_id] = CachedReply(body)
@@ -315,6 +329,7 @@ class ReferenceModel:
         specs: tuple[LockSpec, ...],
         ttl: int,
         options: Options,
+        request_id: str,
         ticket: Ticket | None,
         holding: list[Holding] | None,
     ) -> Reply:
@@ -326,7 +341,7 @@ class ReferenceModel:
                 return ("mismatch", spec.lock)
         holds = {spec: self.find_holding(spec.lock, client) for spec in specs}
         if all(hold is not None and hold.matches(spec) for spec, hold in holds.items()):
-            return self.grant(client, specs, ttl, options, deliveries=1)
+            return self.grant(client, specs, ttl, options, [request_id], deliveries=1)
 
         own_waits = [
             wait
@@ -348,12 +363,12 @@ class ReferenceModel:
             self.caller_count += 1
             caller = Caller(client, self.caller_count)
             for hold in holding:
-                hold.listed_by |= {caller}
+                hold.tokens[-1].listed_by |= {caller}
         wait = Wait(client, specs, ttl, options, converts, caller)
         self.waits.append(wait)
         if self.is_grantable(wait):
             self.waits.remove(wait)
-            return self.grant(client, specs, ttl, options, deliveries=1)
+            return self.grant(client, specs, ttl, options, [request_id], deliveries=1)
         if ticket is None:
             self.waits.remove(wait)
             return ("held",)
@@ -371,7 +386,13 @@ class ReferenceModel:
         return ("queued", ticket.number)
 
     def grant(
-        self, client: str, specs: tuple[LockSpec, ...], ttl: int, options: Options, deliveries: int
+        self,
+        client: str,
+        specs: tuple[LockSpec, ...],
+        ttl: int,
+        options: Options,
+        request_ids: list[str],
+        deliveries: int,
     ) -> Reply:
         """Create or convert the client's holds."""
         grant_ids = []
@@ -386,11 +407,14 @@ class ReferenceModel:
                 self.holdings.append(hold)
             else:
                 spec = LockSpec(lock, lock_type, permits, limit)
-                if hold.predates_recovery or not self.is_covered_by_hold(client, spec):
-                    hold.listed_by, hold.predates_recovery = frozenset(), False  # A new token.
+                if hold.tokens[-1].predates_recovery or not self.is_covered_by_hold(client, spec):
+                    hold.tokens.append(Token())
                 hold.type, hold.permits = lock_type, permits
                 hold.deliveries += deliveries
                 hold.reap = 0 if hold.deliveries else hold.reap
+            token = hold.tokens[-1]
+            token.type, token.permits = lock_type, permits
+            token.request_ids += request_ids
             if ttl:
                 hold.ttl, hold.expires = ttl, self.now + ttl
             hold.value = options.value or hold.value
@@ -403,8 +427,9 @@ class ReferenceModel:
             wait = grantable[0]
             self.waits.remove(wait)
             is_connected = any(ticket.epoch == self.epoch for ticket in wait.tickets)
+            request_ids = [ticket.request_id for ticket in wait.tickets]
             reply = self.grant(
-                wait.client, wait.specs, wait.ttl, wait.options, deliveries=int(is_connected)
+                wait.client, wait.specs, wait.ttl, wait.options, request_ids, int(is_connected)
             )
             for ticket in wait.tickets:
                 self.resolve(wait, ticket, reply)
@@ -435,7 +460,7 @@ class ReferenceModel:
                     hold,
                     client=f"reservation {hold.grant_id}",
                     reserved_by=hold.client,
-                    listed_by=frozenset(),
+                    tokens=[],
                     deliveries=1,
                     reap=0,
                     ttl=hold.keep_until - self.now,
@@ -563,12 +588,27 @@ class ReferenceModel:
                 lambda each: each in tickets and each.request_id == request_id, ("withdrawn",)
             )
         elif cached.reply[0] == "acquired":
+            granted = cached.reply[1]
             for hold in list(self.holdings):
-                if hold.client == client and (hold.lock, hold.grant_id) in cached.reply[1]:
-                    self.reserve(hold)
-                    self.drop(hold)
+                if hold.client == client and (hold.lock, hold.grant_id) in granted:
+                    self.undo_grant(hold, request_id)
+                    if hold.tokens:
+                        cached.reply, cached.expires = ("withdrawn",), self.now + RETAIN_MS
         self.grant_to_waiters()
         return ("withdraw done", cached.body is not None)
+
+    def undo_grant(self, hold: Holding, request_id: str) -> None:
+        """Leave what the other requests of a hold were granted, but never more than it has now."""
+        # An ID can be used again after it has expired, so search for its latest use.
+        token = next(token for token in reversed(hold.tokens) if request_id in token.request_ids)
+        token.request_ids.remove(request_id)
+        hold.tokens = [token for token in hold.tokens if token.request_ids]
+        if hold.tokens:
+            hold.permits = min(hold.permits, hold.tokens[-1].permits)
+            hold.type = "shared" if hold.type == "shared" else hold.tokens[-1].type
+        else:
+            self.reserve(hold)
+            self.drop(hold)
 
     def leader_started(self) -> None:
         self.epoch += 1
@@ -621,7 +661,8 @@ class ReferenceModel:
             if hold.deliveries:
                 ttl = hold.expires - self.now if hold.reserved_by else hold.ttl
                 expires = self.now + ttl if ttl else 0
+                token = Token(hold.type, hold.permits, [""], predates_recovery=True)
                 copy.holdings.append(
-                    replace(hold, predates_recovery=True, deliveries=1, ttl=ttl, expires=expires)
+                    replace(hold, tokens=[token], deliveries=1, ttl=ttl, expires=expires)
                 )
         return copy

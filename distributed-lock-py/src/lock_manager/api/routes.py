@@ -136,8 +136,10 @@ def routes(
             "Withdraw an acquire",
             "write",
             body=WithdrawBody,
-            description="Ends the request's wait, or releases the locks that it was granted. A "
-            "copy of the request that arrives within the next 10 minutes has no effect.",
+            description="Ends the request's wait, or undoes its grant. A hold is released unless "
+            "another request was granted it too. An upgrade is reverted, but a downgrade and a "
+            "renewal stay in effect. For 10 minutes after the request, or after the withdrawal if "
+            "that came first, a copy of the request has no effect.",
             response_types=(WithdrawResult,),
             responses=_with_common_responses({}),
         ),

@@ -16,6 +16,8 @@ class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         term: The node's current term.
         last_entry: The term and the index of its last entry.
         token_floor: If its store was salvaged, a number above every token that it has lost.
+        positions: The position of each member in its configuration, by name. Release 0.5.0 sends
+            none.
         stores: The store ID of each member, by name. It is "" if no store has connected yet.
         voter_count: The number of voters.
         active_voters: The voters that are accepting entries, including the leader.
@@ -25,6 +27,7 @@ class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     term: int = 0
     last_entry: tuple[int, int] = (0, 0)
     token_floor: int = 0
+    positions: Mapping[str, int] = {}
     stores: Mapping[str, str] = {}
     voter_count: int = 0
     active_voters: tuple[str, ...] = ()

@@ -1,6 +1,8 @@
 """The identity and address of the node at each position in the cluster (guarantee 10).
 
-A node's Raft ID is its position in `--peers`. Its store ID is a random ID of its data directory.
+A node's Raft ID is its position, which `--peers` assigns when the cluster bootstraps. Its store ID
+is a random ID of its data directory.
+
 The Raft configuration records the `--id` and the store ID of each position. The initial members are
 recorded from the start. For a member that is added later, the first node that connects at the new
 position is bound to that position. This registry stores the binding durably, and the leader adds it
@@ -26,7 +28,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from lock_manager.core.locks.commands import RULES_VERSION
+from lock_manager.core.locks.commands import RULES_VERSION, SESSION_RULES
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
@@ -55,12 +57,13 @@ class Hello(msgspec.Struct, array_like=True, kw_only=True):
     # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
-    # The newest rules version that the sender supports. A leader of release 0.5.0 uses a command
-    # only if all members have announced its version.
+    # The newest rules version that the sender supports. A leader enables a version only if all
+    # members have announced it.
     rules: int = RULES_VERSION
     # Whether the sender's log does not list its store as a voter.
     is_catching_up: bool = False
-    # The sender's Raft address, for a node that is catching up and has no other address for it.
+    # The sender's Raft address. It identifies the sender's entry in the recipient's --peers, and
+    # takes the place of a missing one.
     fallback_raft_addr: str = ""
     # The term and the index of the sender's last entry, and its cluster ID if it has one. Only an
     # empty store is adopted automatically, because any other may contain a different log.
@@ -77,8 +80,8 @@ class PeerRegistry:
         bind: A callback that stores a binding durably, in order with Raft's writes.
 
     Attributes:
-        fallback_addresses: The `fallback_raft_addr` of the peers that were accepted while this
-            node was catching up, by position.
+        fallback_addresses: The latest `fallback_raft_addr` of each peer, by position.
+        required_rules: The rules version that the applied log needs. Peers must support it.
     """
 
     def __init__(
@@ -94,6 +97,7 @@ class PeerRegistry:
         # The latest handshake of each peer since its recorded address last changed.
         self._handshakes: dict[int, Hello] = {}
         self.fallback_addresses: dict[int, str] = {}
+        self.required_rules = 0
 
     @property
     def is_catching_up(self) -> bool:
@@ -141,7 +145,7 @@ class PeerRegistry:
                 f"the peer uses protocol version {hello.protocol}, but this node uses "
                 f"{PROTOCOL_VERSION}"
             )
-        if hello.rules < RULES_VERSION:
+        if hello.rules < max(SESSION_RULES, self.required_rules):
             return (
                 f"node {hello.node_id!r} runs a release that cannot read this cluster's log: "
                 "upgrade the node"
@@ -165,6 +169,7 @@ class PeerRegistry:
                 return f"node {hello.node_id!r} is at position {member.node_id}, not {position}"
         if expected.node_id not in ("", hello.node_id):
             return f"position {position} is node {expected.node_id!r}, not {hello.node_id!r}"
+        self.fallback_addresses[position] = hello.fallback_raft_addr  # A repair needs it too.
         is_of_this_cluster = hello.cluster_id == self._me.cluster_id
         if not (expected.store_id or is_of_this_cluster) and hello.last_entry != (0, 0):
             return f"node {hello.node_id!r} is new, but has a log from an unknown cluster"
@@ -226,7 +231,8 @@ class PeerRegistry:
                 "the same list, or start a node for an existing cluster with --join"
             )
         self._handshakes[hello.position] = hello
-        self.fallback_addresses[hello.position] = hello.fallback_raft_addr
+        if not hello.initial_size:  # Otherwise the position may come from a wrong list.
+            self.fallback_addresses[hello.position] = hello.fallback_raft_addr
         return None
 
     def expected_identity(self, position: int) -> PeerIdentity | None:
@@ -258,6 +264,11 @@ class PeerRegistry:
         """Return the Raft and HTTP addresses that a node announced, or empty strings."""
         hello = self._me if position == self._me.position else self._handshakes.get(position)
         return (hello.raft_addr, hello.http_addr) if hello is not None else ("", "")
+
+    def positions_by_address(self) -> dict[str, int]:
+        """Return whose each known Raft address is. A handshake overrides the configuration."""
+        recorded = {member.raft_addr: member.node_id for member in self._configuration.members}
+        return recorded | {addr: position for position, addr in self.fallback_addresses.items()}
 
     def former_position(self, name: str) -> int | None:
         """Return the position that a removed node used to have, if it is known."""

@@ -57,11 +57,15 @@ def unlisted_member_warnings(config: Config, configuration: Configuration) -> li
     The listed nodes bootstrap again if they are all empty and reach no other member. While they are
     a majority, that takes more lost disks than any cluster tolerates.
     """
-    names = [each.name for each in configuration.members if each.node_id > len(config.peers)]
+    names = [
+        member.name
+        for member in configuration.members
+        if member.node_id > len(config.peers) and member.raft_addr not in map(str, config.peers)
+    ]
     if config.join_addrs or len(names) < len(config.peers):
         return []
     flags = "it" if config.has_one_port else "it and --peer_http_addrs"
     return [
-        f"--peers omits {', '.join(names)}. Update {flags}, or this node could "
-        "form a second cluster after losing its disk"
+        f"--peers omits {', '.join(names)}. List all current members in {flags}, in any order, or "
+        "this node could form a second cluster after losing its disk"
     ]

@@ -1,6 +1,6 @@
 """Administrative operations: leadership transfer, membership changes and recovery.
 
-A node's position is its place in `--peers`, starting at 1. Raft uses the position as the node's ID.
+A node's position, which starts at 1, is its ID in Raft.
 
 Clients may compare the `error` strings of these responses, so their wording must not change.
 """

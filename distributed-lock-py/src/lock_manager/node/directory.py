@@ -95,16 +95,24 @@ class NodeDirectory:
                 )
 
     def assign_position(self, position: int) -> None:
-        """Set the position of a node with `--join=ADDR`."""
+        """Set the position at which the store is opened."""
         self._config = self._config.at_position(position)
         self._owner = msgspec.structs.replace(self._owner, position=position)
 
+    def reported_position(self) -> int:
+        """Return this node's position according to the running peer with the latest log, or 0.
+
+        The result is always 0 for a node with data, which is bound to its stored position.
+        """
+        logs = () if self.lifecycle.condition.is_current else self.peer_logs().values()
+        latest = max(logs, key=lambda report: report.last_entry, default=LogReport())
+        return latest.positions.get(self._config.node_id, 0)
+
     def peer_urls(self) -> set[str]:
         """Return the Raft URLs of the other nodes, from the flags and from the inspected log."""
-        config = self._config
+        config, own = self._config, (self._config.public_raft_addr, self._config.raft_addr)
         addresses = [
-            *enumerate(map(str, config.peers), 1),
-            *((0, str(addr)) for addr in config.join_addrs if addr != config.public_raft_addr),
+            *((0, str(addr)) for addr in (*config.peers, *config.join_addrs) if addr not in own),
             *((member.node_id, member.raft_addr) for member in self._configuration.members),
         ]
         return {

@@ -57,6 +57,8 @@ class LogMonitor:
         core, lifecycle = self._core, self._lifecycle
         if self._directory.log_report != self._report:
             return  # The store is closed, and the directory has been inspected again.
+        if not core.term and self._directory.reported_position() not in (0, self._hello.position):
+            self._on_unusable("the cluster knows this node at another position")
         if not (core.durable_index or lifecycle.inspection.condition.is_current):
             condition = Condition.EMPTY
         else:
@@ -102,7 +104,10 @@ class LogMonitor:
     def _report(self) -> LogReport:
         core, name = self._core, self._registry.name
         report = LogReport(
-            term=core.term, last_entry=core.last_entry, token_floor=self._store.token_floor
+            term=core.term,
+            last_entry=core.last_entry,
+            token_floor=self._store.token_floor,
+            positions={member.name: member.node_id for member in core.configuration.members},
         )
         if not core.is_leader or self._lifecycle.state is not State.SERVING:
             return report

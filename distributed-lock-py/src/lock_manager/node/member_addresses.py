@@ -1,6 +1,7 @@
 """The names and addresses of the cluster's members.
 
-A member is identified by its position, which is its index in `--peers`, starting at 1.
+A member is identified by its position. In a new cluster, that is its index in `--peers`, starting
+at 1. An operator may reorder or update the list later, so the index is only a first guess.
 
 There are three sources for an address: the peer's handshake, the replicated Raft configuration and
 this node's flags. The flags may point to a proxy and may differ between nodes. The handshake and
@@ -47,18 +48,20 @@ class MemberDirectory:
         It therefore also connects to all of `--peers`, and to every peer that has contacted it.
         """
         members = {member.node_id: member for member in self.known_members(configuration)}
-        fallback_addresses: dict[int, str] = {}
-        if self._registry.is_catching_up:
-            fallback_addresses = self._registry.fallback_addresses
+        fallback_addresses = self._registry.fallback_addresses
+        is_catching_up = self._registry.is_catching_up
+        if is_catching_up:
             for position in (*range(1, len(self._config.peers) + 1), *fallback_addresses):
                 members.setdefault(position, Member(node_id=position))
         addresses_by_position: dict[int, tuple[str, ...]] = {}
         for member in members.values():
+            listed = self._addresses_from_flags(self._config.peers, member.node_id)
             addresses = (
                 self._registry.announced_addresses(member.node_id)[0],
                 member.raft_addr,
-                self._address_from_flags(self._config.peers, member.node_id)
-                or fallback_addresses.get(member.node_id, ""),
+                *listed,
+                # A voter must not bypass a proxy that its flags name.
+                fallback_addresses.get(member.node_id, "") if is_catching_up or not listed else "",
             )
             if member.node_id != self._config.position and any(addresses):
                 addresses_by_position[member.node_id] = tuple(
@@ -73,7 +76,7 @@ class MemberDirectory:
         return (
             self._registry.announced_addresses(member.node_id)[0]
             or member.raft_addr
-            or self._address_from_flags(self._config.peers, member.node_id)
+            or next(iter(self._addresses_from_flags(self._config.peers, member.node_id)), "")
         )
 
     def http_addr(self, member: Member) -> str:
@@ -83,7 +86,9 @@ class MemberDirectory:
         return (
             self._registry.announced_addresses(member.node_id)[1]
             or member.http_addr
-            or self._address_from_flags(self._config.peer_http_addrs, member.node_id)
+            or next(
+                iter(self._addresses_from_flags(self._config.peer_http_addrs, member.node_id)), ""
+            )
         )
 
     def leader(
@@ -109,7 +114,23 @@ class MemberDirectory:
             return peers.index(raft_addr) + 1
         return max(len(peers), *used_positions) + 1
 
-    @staticmethod
-    def _address_from_flags(addresses: tuple[Address, ...], position: int) -> str:
-        """Return the address listed at `position`, or an empty string if there is none."""
-        return str(addresses[position - 1]) if position <= len(addresses) else ""
+    def _addresses_from_flags(self, addresses: tuple[Address, ...], position: int) -> list[str]:
+        """Return the entries of an address list that may belong to a member, most likely first.
+
+        Dialing one member at another's address breaks the link to that other member, so an entry
+        with a known owner belongs to no one else. A member without such an entry gets the one at
+        its position, and then those that are not the first guess for another member.
+        """
+        config, registry = self._config, self._registry
+        known = registry.positions_by_address() | {str(config.public_raft_addr): config.position}
+        owners = [known.get(str(address)) for address in config.peers]
+        if position in owners:
+            return [str(addresses[owners.index(position)])]
+        unowned = [place for place, owner in enumerate(owners, 1) if owner is None]
+        spare = [
+            place
+            for place in unowned
+            if place in owners or not (registry.is_catching_up or registry.expected_identity(place))
+        ]
+        places = [position, *spare] if position in unowned else spare
+        return [str(addresses[place - 1]) for place in places]

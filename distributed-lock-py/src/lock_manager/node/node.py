@@ -9,7 +9,7 @@ Requests that arrive while earlier batches are in flight go into the next batch.
 commit without a timer.
 
 Cluster time is the replicated clock that measures leases, and advances only while there is a
-leader. A node's position in `--peers` is its Raft ID. Guarantee numbers refer to
+leader. A node's position is its Raft ID. Guarantee numbers refer to
 docs/guarantees.md.
 """
 
@@ -32,6 +32,7 @@ from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Batch,
     Command,
+    EnableGrantCounts,
     LeaderStarted,
     RaiseTokens,
     decode_batch,
@@ -157,6 +158,7 @@ class LockNode:
         self._state = AppliedState(self._core, self._now_ms)
         self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
         self._started_term = 0  # The last term in which this node was the leader.
+        self._enabled_term = 0  # The last term in which this node submitted `EnableGrantCounts`.
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
         self._flushes = FlushScheduler(self._loop, lambda: self._flush(is_scheduled=True))
         self._timer: asyncio.TimerHandle | None = None
@@ -286,17 +288,13 @@ class LockNode:
     def admit(self, hello: Hello) -> str | None:
         """Check a peer's handshake. Return the reason for rejecting the peer, or `None`.
 
-        If the peer announces a new address, the connections are updated.
+        The handshake may reveal the peer's address, so the connections are updated.
         """
-        previous_addresses = self.registry.announced_addresses(hello.position)
         self._log_monitor.update(self._repair.describe())
+        self.registry.required_rules = self._state.machine.required_rules
         rejection = self._log_monitor.check_peer(hello.node_id)
         rejection = rejection or self.registry.validate(hello)
-        if rejection is None and (
-            self.registry.is_catching_up
-            or self.registry.announced_addresses(hello.position) != previous_addresses
-        ):
-            self._update_connections()
+        self._update_connections()
         return rejection
 
     def on_peer_rejected(self, hello: Hello) -> None:
@@ -481,6 +479,9 @@ class LockNode:
             return
         if self._started_term != self._core.term:
             self._start_term()
+        if self._state.machine.required_rules < RULES_VERSION and self._may_enable_rules():
+            self._enabled_term = self._core.term
+            self._proposals.submit(EnableGrantCounts(), None)
         cluster_ms = self._state.clock.observe(self._now_ms())
         self._core.advance_stamp(cluster_ms)
         while self._proposals.has_unproposed and self._may_propose():
@@ -490,6 +491,14 @@ class LockNode:
         due_ms = self._empty_batch_due_ms()
         if due_ms is not None and cluster_ms >= due_ms:
             self._propose_batch([], cluster_ms)
+
+    def _may_enable_rules(self) -> bool:
+        """Return whether all members support the newest rules, unless this term enables them."""
+        return self._enabled_term != self._core.term and all(
+            self.links is not None and self.links.supports_rules(peer.node_id, RULES_VERSION)
+            for peer in self._core.configuration.members
+            if peer.node_id != self._config.position
+        )
 
     def _propose_empty_batch(self) -> None:
         self._propose()  # `LeaderStarted` must be the first command of a term.

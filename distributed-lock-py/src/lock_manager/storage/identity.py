@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import msgspec
 
-from lock_manager.storage.commit_counter import read_commit_count
 from lock_manager.storage.errors import CorruptStoreError
 
 SERVICE = "lock_manager"
@@ -16,7 +13,7 @@ class Owner(msgspec.Struct, frozen=True):
     """The node that uses a data directory."""
 
     node_id: str  # The node's --id.
-    position: int  # Its position in --peers, starting at 1.
+    position: int  # Its Raft ID, starting at 1.
     raft_addr: str  # The address at which other nodes reach it.
     http_addr: str
 
@@ -30,20 +27,15 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     # Whether the node's addresses have changed since it first joined the cluster.
     moved: bool = False
 
-    def check_owner(self, path: Path, owner: Owner) -> str | None:
-        """Return why `owner` may not use the directory at `path`, or `None` if it may.
+    def check_owner(self, owner: Owner) -> str | None:
+        """Return why `owner` may not use the directory, or `None` if it may.
 
-        A node may change its addresses at any time. It may change its position only before its
-        first commit, which lets an operator correct the flags.
+        A node may change its addresses at any time. `startup.open_database` checks its position,
+        which may change while the store is empty.
         """
         if self.service != SERVICE:
             return f"belongs to the service {self.service}"
-        position_changed = self.owner.position != owner.position and read_commit_count(path) != 0
-        return (
-            self.mismatch_message(owner)
-            if position_changed or self.owner.node_id != owner.node_id
-            else None
-        )
+        return self.mismatch_message(owner) if self.owner.node_id != owner.node_id else None
 
     def verify_store_id(self, store_id: str) -> None:
         """Raise `CorruptStoreError` unless the database with this store ID belongs to this file."""

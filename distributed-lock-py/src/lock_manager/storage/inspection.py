@@ -99,7 +99,7 @@ def check_owner(path: Path, owner: Owner) -> None:
         identity = read_identity(path)
     except CorruptStoreError:
         return  # The inspection reports it.
-    if identity is not None and (reason := identity.check_owner(path, owner)):
+    if identity is not None and (reason := identity.check_owner(owner)):
         raise ConfigError(f"{path} {reason}")
 
 

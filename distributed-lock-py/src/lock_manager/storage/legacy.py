@@ -21,11 +21,13 @@ Log entries, which `core.locks.machine.LockMachine` must replay with their origi
   keepalives of unknown clients fail. See `DATA_LOSS_RULES`.
 * Requests before `EnableSessions` (0.1.0 to 0.4.0, and any log until a request needs that command):
   `_admit` treats a numbered request ID like any other, and `_may_exceed_limit` exempts no release.
+* Requests before `EnableGrantCounts` (0.1.0 to 0.5.0): holds do not count them, and `_withdraw`
+  releases every hold that its request was granted.
 
 Snapshots:
 
-* Formats 1 (0.1.0 and 0.2.0), 2 (0.3.0) and 3 (0.4.0): `core.locks.snapshot.SnapshotReader` uses
-  the defaults of the later fields.
+* Formats 1 (0.1.0 and 0.2.0), 2 (0.3.0), 3 (0.4.0), 4 and 5 (0.5.0):
+  `core.locks.snapshot.SnapshotReader` uses the defaults of the later fields.
 """
 
 from __future__ import annotations

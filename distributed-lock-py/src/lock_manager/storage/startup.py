@@ -98,7 +98,7 @@ def _install_staged_store(path: Path) -> None:
 def _open_directory(path: Path, owner: Owner) -> DataDir[Identity]:
     _install_staged_store(path)
     read_identity(path)  # This distinguishes a damaged store from an empty directory.
-    return DataDir.open(path, Identity, lambda identity: identity.check_owner(path, owner))
+    return DataDir.open(path, Identity, lambda identity: identity.check_owner(owner))
 
 
 def _create_store(data_dir: DataDir[Identity], owner: Owner) -> Identity:

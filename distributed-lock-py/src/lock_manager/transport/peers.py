@@ -4,7 +4,7 @@ Each pair of nodes has two links, one per direction, so a reply does not use the
 request. A message may be dropped when its link is down or its send buffer is full. Messages are
 never corrupted, and they stay in order within one link.
 
-A peer is identified by its position in `--peers`, which is also its Raft ID.
+A peer is identified by its position, which is also its Raft ID.
 """
 
 from __future__ import annotations
@@ -121,13 +121,16 @@ class PeerTransport:
         """Set the peers to connect to, as candidate `host:port` addresses by position.
 
         The link to a peer that is no longer listed stays open for a few seconds, so that the peer
-        can learn of its removal.
+        can learn of its removal. Without a link, dialing stops, because the address may belong to
+        another member.
         """
         if self._stopped:
             return
         for position in set(self._urls) - set(addresses) - set(self._removal_timers):
             self._removal_timers[position] = self._loop.call_later(
-                REMOVED_PEER_GRACE_S, self._disconnect_removed, position
+                REMOVED_PEER_GRACE_S if position in self._links.outgoing else 0,
+                self._disconnect_removed,
+                position,
             )
         for position in set(self._removal_timers) & set(addresses):
             self._removal_timers.pop(position).cancel()
@@ -158,6 +161,12 @@ class PeerTransport:
     def connected(self) -> frozenset[int]:
         """The positions of the peers whose outgoing link is up."""
         return frozenset(self._links.outgoing)
+
+    def supports_rules(self, position: int, rules: int) -> bool:
+        """Return whether the peer is connected, and has announced at least this rules version."""
+        return (
+            link := self._links.outgoing.get(position)
+        ) is not None and link.hello.rules >= rules
 
     @property
     def unreachable(self) -> dict[int, str]:

@@ -10,7 +10,13 @@ import json
 import pytest
 
 from lock_manager.api import listing
-from lock_manager.core.locks.commands import Acquire, Batch, LockRequest
+from lock_manager.core.locks.commands import (
+    Acquire,
+    Batch,
+    CallerAcquire,
+    EnableGrantCounts,
+    LockRequest,
+)
 from lock_manager.core.locks.replies import (
     Deadlock,
     LockBusy,
@@ -72,6 +78,15 @@ def test_acquire_without_wait_never_deadlocks(locks: MachineDriver) -> None:
     locks.acquire_token("bob", "b")
     locks.acquire_ticket("ann", "b")
     assert isinstance(locks.acquire("bob", "a", wait_ms=0), LockBusy)
+
+
+def test_upgrade_does_not_hide_a_listed_hold(locks: MachineDriver) -> None:
+    locks.apply(EnableGrantCounts())
+    holding = {"a": locks.acquire_token("ann", "a:s")}
+    locks.acquire_token("bob", "b")
+    locks.apply(CallerAcquire("ann", (LockRequest("b"),), 10_000, holding=holding))
+    locks.acquire_token("ann", "a")
+    assert locks.acquire("bob", "a") == Deadlock(("bob", "ann"))
 
 
 def test_wait_graph_lists_holders_and_conflicting_earlier_waiters(locks: MachineDriver) -> None:

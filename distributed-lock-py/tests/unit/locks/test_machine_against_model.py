@@ -25,6 +25,7 @@ from lock_manager.core.locks.commands import (
     Batch,
     CallerAcquire,
     Cancel,
+    EnableGrantCounts,
     ForceRelease,
     HoldOptions,
     Keepalive,
@@ -170,6 +171,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.model.ended.clear()
         batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
         previous_token = self.machine.table.last_token
+        self.previous_hold_tokens = {hold: hold.token for hold in self.holds()}
         self.machine.table.on_holders_change = self.changed_locks.add
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.max_expirations)
@@ -231,6 +233,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
         new_tokens = {hold.token for hold in self.holds() if hold.token not in self.tokens}
         assert all(token > self.previous_token for token in new_tokens)
         self.tokens |= new_tokens
+        if any(hold.token != token for hold, token in self.previous_hold_tokens.items()):
+            self.cancel_undetected_deadlock()
 
     def holds(self) -> list[Any]:
         return [hold for lock in self.machine.table.locks.values() for hold in lock.iter_holds()]
@@ -239,6 +243,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @initialize(leaders=st.integers(0, 1))
     def begin(self, leaders: int) -> None:
+        self.apply(EnableGrantCounts())
         for _ in range(leaders):
             self.leader_started()
 
@@ -268,6 +273,31 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def withdraw(self, client: str, request: str) -> None:
         self.compare(self.apply(Withdraw(client, request))[0], self.model.withdraw(client, request))
         self.compare_side_effects()
+
+    def cancel_undetected_deadlock(self) -> None:
+        """End a deadlock that an upgrade or its withdrawal has caused without a new wait.
+
+        The guarantees exclude this case. The invariants reject every other deadlock.
+        """
+        while callers := self.model.deadlocked_callers():
+            wait = next(wait for wait in self.model.waits if wait.caller in callers)
+            number = wait.tickets[0].number
+            self.apply(Cancel(number))
+            self.model.cancel(number)
+            self.compare_side_effects()
+
+    @rule(client=clients, steps=st.lists(st.tuples(specs, ttls), min_size=2, max_size=4))
+    def renew_and_convert(self, client: str, steps: Any) -> None:
+        """Send several requests of one client, which often concern the same lock."""
+        for lock_specs, ttl in steps:
+            self.acquire(client, lock_specs, 5_000, ttl, Options(), f"step {self.index}")
+
+    @precondition(lambda self: self.sent)
+    @rule(data=st.data())
+    def withdraw_recent_requests(self, data: Any) -> None:
+        for client, *_, request in data.draw(st.lists(st.sampled_from(self.sent), max_size=4)):
+            self.withdraw(client, request)
+            self.tables_are_equal()
 
     def acquire(
         self,
@@ -438,7 +468,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
         """Raise the tokens. Waiters that the same batch serves must get raised tokens too."""
         token_floor = self.machine.table.last_token + distance
         for hold in self.model.holdings:
-            hold.predates_recovery = True
+            for token in hold.tokens:
+                token.predates_recovery = True
         self.apply(RaiseTokens(token_floor))
         self.model.record_data_loss()
         self.previous_token = token_floor
@@ -452,6 +483,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         holds = tuple(hold for group in groups for hold in group)
         self.machine, self.model = LockMachine(), self.model.restored_copy()
         self.writer, self.first_tokens = None, {}
+        self.apply(EnableGrantCounts())
         replies = self.apply(
             Restore("backup", last_token, holds[:1], is_last=False),
             Restore("backup", last_token, holds[1:]),
@@ -488,6 +520,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
                 hold.is_reservation,
                 hold.value,
                 str(lock.type_of(hold.weight)),
+                hold.weight if lock.limit else 0,
                 hold.ttl_ms,
                 hold.expires_ms,
             )
@@ -501,6 +534,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
                 bool(hold.reserved_by),
                 hold.value,
                 hold.type,
+                hold.permits,
                 hold.ttl,
                 hold.expires,
             )

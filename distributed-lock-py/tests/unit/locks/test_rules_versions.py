@@ -29,6 +29,15 @@ def test_raised_tokens_fail_unknown_keepalives_since_version_3(rules: int) -> No
     assert machine.required_rules == rules
 
 
+def test_withdrawn_renewal_releases_the_hold_until_grants_are_counted() -> None:
+    locks = MachineDriver()
+    locks.acquire_token("ann", "a", request_id="first")
+    locks.acquire_token("ann", "a", request_id="renewal")
+    assert locks.machine.table.hold_of("a", "ann").grants is None  # As on a node of 0.5.0.
+    locks.withdraw("ann", "renewal")
+    assert (locks.holders("a"), locks.machine.required_rules) == ([], 4)
+
+
 def test_snapshot_keeps_the_versions_that_a_leader_of_0_5_0_reads() -> None:
     machine = LockMachine()
     machine.apply(1, Batch(0, [Revoke("ann", "a")], rules=RULES_VERSION))

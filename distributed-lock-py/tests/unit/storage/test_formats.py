@@ -29,6 +29,10 @@ uses `auto_vacuum`. Its log grants ann the lock `a`.
 `eighth-format.zip` contains a single node with rules version 5. Its snapshot has a session whose
 latest request has the number 2. Its log starts a second session with the same number.
 
+`ninth-format.zip` contains two single nodes with rules version 6. On both, ann has acquired the
+shared lock `a`, upgraded it with the requests `second` and `third`, and withdrawn `second`. In
+`snapshot/`, only the withdrawal follows the snapshot. `log/` has no snapshot.
+
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
@@ -49,6 +53,7 @@ from lock_manager.core.locks.commands import (
     Keepalive,
     LockRequest,
     LockType,
+    Withdraw,
     decode_batch,
     fingerprint,
 )
@@ -298,3 +303,17 @@ async def test_eighth_format_is_readable(tmp_path: Path) -> None:
     copies = [Acquire("ann", (LockRequest("c"),), request_id=key) for key in keys]
     outcomes = machine.apply(machine.applied_index + 1, Batch(machine.now_ms, copies))
     assert outcomes.replies == [Superseded()] * 2
+
+
+@pytest.mark.parametrize("name", ["snapshot", "log"])
+async def test_ninth_format_is_readable(tmp_path: Path, name: str) -> None:
+    shutil.unpack_archive(FIXTURES / "ninth-format.zip", tmp_path)
+    store = open_store(tmp_path / name)
+    machine = LockMachine() if name == "log" else snapshot.restore(store.restored.snapshot.data)
+    for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
+        machine.apply(index, batch)
+    await store.close()
+    for request_id, lock_type, token in (("second", "exclusive", 2), ("third", "shared", 1)):
+        batch = Batch(machine.now_ms, [Withdraw("ann", request_id)])
+        machine.apply(machine.applied_index + 1, batch)
+        assert describe_locks(machine) == {"a": ([("ann", lock_type, token, False)], [])}

@@ -179,6 +179,14 @@ class EnableSessions(msgspec.Struct, frozen=True, array_like=True, tag=15):
     """
 
 
+class EnableGrantCounts(EnableSessions, frozen=True, tag=16):
+    """A command that permanently switches to `GRANT_COUNT_RULES`, which include sessions.
+
+    Each hold then counts the requests that were granted it, and `Withdraw` undoes only one of them.
+    Release 0.5.0 cannot read this command, so the leader waits until all members are upgraded.
+    """
+
+
 class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """A command that makes all later fencing tokens higher than `token_floor`.
 
@@ -232,23 +240,25 @@ Command = (
     | ForceRelease
     | LeaderStarted
     | EnableSessions
+    | EnableGrantCounts
     | RaiseTokens
     | Restore
 )
 
 
-RULES_VERSION = 5
+RULES_VERSION = 6
 """The newest version of the state machine's behavior.
 
-The leader records this version in each batch, and rejects peers that do not support it. Any change
-in the behavior of an existing command must be conditional on the batch's version, so that replaying
-an old log still produces the same state.
+The leader records this version in each batch. Replaying an old log must produce the same state, and
+a member of the previous release ignores a batch's version if it is higher than its own. A change in
+the behavior of an existing command must therefore depend on a new command that enables it.
 
 `COMMAND_RULES` lists the commands that each version added. Since version 3, the
 `DATA_LOSS_COMMANDS` also make the keepalives of unknown clients fail.
 """
 BASE_RULES_VERSION = 1  # The version of a new state machine, and the first snapshot format.
 SESSION_RULES = 5
+GRANT_COUNT_RULES = 6
 COMMAND_RULES: dict[type[Command], int] = {
     AcquireWithOptions: 2,
     RaiseTokens: 2,
@@ -257,6 +267,7 @@ COMMAND_RULES: dict[type[Command], int] = {
     CallerAcquire: 4,
     Withdraw: 4,
     EnableSessions: SESSION_RULES,
+    EnableGrantCounts: GRANT_COUNT_RULES,
 }
 DATA_LOSS_COMMANDS = (RaiseTokens, Restore)
 DATA_LOSS_RULES = 3

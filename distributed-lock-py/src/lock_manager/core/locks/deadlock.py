@@ -15,7 +15,8 @@ A plain cycle search would be wrong for semaphores, where a release by any one h
 The graph was fully reducible before the request, because every wait is checked when it starts and
 releases cannot cause a deadlock. All new edges start or end at the requester, so any deadlock
 includes the requester. Each remaining caller is blocked by another remaining caller, and following
-these blockers leads back to the requester. That path is reported as the cycle.
+these blockers leads back to the requester. That path is reported as the cycle. The exception is
+the grant or the withdrawal of an upgrade, which can add an edge without a check.
 
 The check is free for a caller that has no other holds or waits, since no other caller can be
 waiting for it. Otherwise its cost is linear in the number of reachable holders and waiters.
@@ -90,10 +91,11 @@ class _Share:
 
 
 def _keepers_of(table: LockTable, hold: Hold) -> list[_Caller]:
-    waiters = table.keepers.get((hold.lock_name, hold.token))
-    if waiters is None or hold.is_reservation or table.is_overdue(hold):
+    if not table.keepers or hold.is_reservation or table.is_overdue(hold):
         return [hold.client_id]
-    return [hold.client_id, *waiters.values()]
+    # A waiter may have listed the hold before an upgrade gave it a new token.
+    keys = [(hold.lock_name, token) for token in hold.grants or (hold.token,)]
+    return [hold.client_id, *(each for key in keys for each in table.keepers.get(key, {}).values())]
 
 
 class _QueueState:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 import msgspec
 
 from lock_manager.core.locks.replies import Reply
-from lock_manager.vendor.nodekit.sessions import SESSION_PREFIX, SessionTable
+from lock_manager.vendor.nodekit.sessions import SESSION_PREFIX, SessionTable, parse_key
 
 RETAIN_MS = 600_000
 # Each entry takes about 250 bytes. When the cache is full, new request IDs are rejected, because
@@ -138,6 +138,11 @@ class ReplyCache:
         """Record the reply to a request that was waiting."""
         self.add_reply(key, _decode(self._encoded_entry(key)).fingerprint, reply, now_ms)
 
+    def replace_reply(self, client_id: str, request_id: str, reply: Reply, now_ms: int) -> None:
+        """Replace the reply to a cached request, and keep it for another `RETAIN_MS`."""
+        key, numbered = request_key(client_id, request_id), parse_key(request_id)
+        self.resolve(numbered[0] if numbered and key not in self._by_key else key, reply, now_ms)
+
     def discard(self, key: str, now_ms: int) -> None:
         """Remove a canceled waiting request, so that a retry is treated as a new request."""
         if key.startswith(SESSION_PREFIX):
@@ -153,7 +158,9 @@ class ReplyCache:
         self.sessions.evict_expired(now_ms, limit)
         blocks = self._blocks
         while limit and blocks and blocks[0].expiry_times_ms[self._evicted_count] <= now_ms:
-            del self._by_key[blocks[0].keys[self._evicted_count]]
+            key = blocks[0].keys[self._evicted_count]
+            if self._by_key[key] == blocks[0].entries[self._evicted_count]:  # See `replace_reply`.
+                del self._by_key[key]
             self._evicted_count += 1
             limit -= 1
             if self._evicted_count == len(blocks[0].keys):

@@ -26,6 +26,7 @@ from lock_manager.core.locks.commands import (
     BASE_RULES_VERSION,
     COMMAND_RULES,
     DATA_LOSS_RULES,
+    GRANT_COUNT_RULES,
     RULES_VERSION,
     SESSION_RULES,
     Acquire,
@@ -206,7 +207,7 @@ class LockMachine:
             case LeaderStarted():
                 return self._on_leader_started()
             case EnableSessions():
-                self._require_rules(SESSION_RULES)
+                self._require_rules(COMMAND_RULES[type(command)])
                 return Done()
             case RaiseTokens():
                 return self._raise_tokens(command)
@@ -450,7 +451,12 @@ class LockMachine:
         # The locks are free or already held by this client. In the latter case, the client gets the
         # same tokens again and its lease is renewed.
         granted = table.grant(
-            client_id, lock_requests, command.ttl_ms, deliveries=1, options=options
+            client_id,
+            lock_requests,
+            command.ttl_ms,
+            deliveries=1,
+            options=options,
+            request_count=1 if self.required_rules >= GRANT_COUNT_RULES else 0,
         )
         return self._acquired_reply(client_id, granted)
 
@@ -584,6 +590,7 @@ class LockMachine:
                 waiter.ttl_ms,
                 deliveries=1 if is_connected else 0,
                 options=waiter.options,
+                request_count=len(tickets) if self.required_rules >= GRANT_COUNT_RULES else 0,
             )
             self._resolve(tickets, self._acquired_reply(waiter.client_id, granted))
 
@@ -702,7 +709,11 @@ class LockMachine:
         return Renewed(self.table.renew(holds, command.ttl_ms), tuple(lost_names))
 
     def _withdraw(self, command: Withdraw) -> Reply:
-        """Undo an acquire. Its ID stays in the reply cache, so a delayed copy has no effect."""
+        """Undo an acquire. Its ID stays in the reply cache, so a delayed copy has no effect.
+
+        Before `EnableGrantCounts`, this releases every hold that the request was granted, even if
+        other requests were granted it too.
+        """
         self._require_rules(COMMAND_RULES[Withdraw])
         admission = self._admit(command)
         if isinstance(admission, str):
@@ -711,16 +722,26 @@ class LockMachine:
             return WithdrawDone(found=False)
         if not isinstance(admission, CachedReply):
             return admission
-        cached, releases = admission, []
+        cached, releases, is_any_hold_kept = admission, [], False
         if cached.reply is None:
             self._end_ticket(self.tickets[cached.ticket], Withdrawn())
         elif isinstance(cached.reply, Acquired):
             for grant in cached.reply.locks:
                 hold = self.table.hold_of(grant.lock_name, command.client_id)
-                if hold is not None and hold.first_token == grant.first_token:
+                if hold is None or hold.first_token != grant.first_token:
+                    continue
+                if self.required_rules >= GRANT_COUNT_RULES and self.table.withdraw_grant(
+                    hold, grant.fencing_token
+                ):
+                    is_any_hold_kept = True
+                else:
                     self._reserve_if_early(hold)
                     self._drop_hold(hold)
                     releases.append(Released(hold.lock_name, hold.client_id))
+        if is_any_hold_kept:  # A repeated withdrawal must not remove another request from it.
+            self.reply_cache.replace_reply(
+                command.client_id, command.request_id, Withdrawn(), self.now_ms
+            )
         return WithdrawDone(bool(cached.fingerprint), tuple(releases))
 
     def _cancel(self, command: Cancel) -> Reply:

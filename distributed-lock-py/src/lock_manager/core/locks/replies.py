@@ -183,7 +183,7 @@ class WithdrawDone(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=Fals
     """The reply to `Withdraw`. `found` is whether the reply cache contained the request."""
 
     found: bool
-    releases: tuple[Released, ...] = ()  # The locks that the request had been granted.
+    releases: tuple[Released, ...] = ()  # The holds that ended with the request.
 
 
 class Superseded(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):

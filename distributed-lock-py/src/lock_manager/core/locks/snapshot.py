@@ -61,6 +61,7 @@ class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defa
     value: str = ""
     keep_until_ms: int = 0
     is_reservation: bool = False
+    grants: dict[int, tuple[int, int]] | None = None
 
 
 class _LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -422,6 +423,7 @@ def _build_lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _Lock
             hold.value,
             hold.keep_until_ms,
             hold.is_reservation,
+            hold.grants,
         )
         for hold in lock.iter_holds()
     ]
@@ -455,6 +457,7 @@ def _rebuild_lock(machine: LockMachine, row: _LockRow) -> Lock:
             hold_row.value,
             hold_row.keep_until_ms,
             hold_row.is_reservation,
+            hold_row.grants,
         )
         lock.add(hold)
         if hold.expires_ms or hold.reap_ms:

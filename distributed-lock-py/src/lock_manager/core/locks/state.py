@@ -65,6 +65,10 @@ class Hold(msgspec.Struct, gc=False, eq=False):
     value: str = ""  # The text that the client has attached, such as a leader's address.
     keep_until_ms: int = 0  # When the minimum hold time ends, or 0 if there is none.
     is_reservation: bool = False  # If true, `client_id` is a placeholder and there is a lease.
+    # For each token of this hold, the weight that was last granted with it, and the number of its
+    # requests that have not been withdrawn. The highest key is `token`. None stands for a single
+    # request. Snapshots in progress share the dict, so it is replaced instead of modified.
+    grants: dict[int, tuple[int, int]] | None = None
     due_ms: int = 0  # The earlier of `expires_ms` and `reap_ms`, or 0 if neither is set.
     timer_ms: int = 0  # Maintained by TimerHeap.
 
@@ -77,6 +81,10 @@ class Hold(msgspec.Struct, gc=False, eq=False):
     def order(self) -> tuple[int, str]:
         """The sort key among holds that expire at the same time."""
         return (self.token, self.lock_name)
+
+    def copy_grants(self) -> dict[int, tuple[int, int]]:
+        """Return a copy of `grants`, which has one entry if that field is None."""
+        return dict(self.grants or {self.token: (self.weight, 1)})
 
 
 class Waiter(msgspec.Struct, gc=False, eq=False):

@@ -29,6 +29,7 @@ from lock_manager.core.locks.timers import TimerHeap
 # How long an undelivered grant, or a waiter queued under a previous leader, is kept so that its
 # client can retry (guarantee 9).
 GRACE_MS = 10_000
+MAX_TOKENS_PER_HOLD = 16  # The limit on `Hold.grants`, which gains an entry with each upgrade.
 
 
 class LockTable:
@@ -185,6 +186,7 @@ class LockTable:
         *,
         deliveries: int,
         options: HoldOptions | None,
+        request_count: int,
     ) -> tuple[Granted, ...]:
         """Grant all the requested locks to a client.
 
@@ -193,6 +195,8 @@ class LockTable:
 
         `deliveries` is the number of responses that will carry the grant. With 0, a new hold is
         removed after `GRACE_MS`, unless a retry claims it first.
+
+        `request_count` is the number of requests to add to `Hold.grants`.
         """
         client = self.get_or_create_client(client_id)
         needs_new_token = False
@@ -205,7 +209,7 @@ class LockTable:
             self.last_token += 1
         return tuple(
             [
-                self._grant_one(client, request, ttl_ms, deliveries, options)
+                self._grant_one(client, request, ttl_ms, deliveries, options, request_count)
                 for request in lock_requests
             ]
         )
@@ -241,14 +245,16 @@ class LockTable:
         self,
         client: Client,
         request: LockRequest,
-        ttl_ms: int,
-        deliveries: int,
-        options: HoldOptions | None,
+        ttl_ms: int = 0,
+        deliveries: int = 0,
+        options: HoldOptions | None = None,
+        request_count: int = 0,
     ) -> Granted:
         lock = self._get_or_create_lock(request)
         self._notify_before_change(lock)
         hold = lock.hold_of(client.client_id)
         weight = weight_of(request)
+        grants = {} if hold is None else hold.copy_grants()
         if hold is None:
             hold = Hold(
                 lock.name,
@@ -270,6 +276,8 @@ class LockTable:
                 hold.token = self.last_token
             hold.weight = weight
             self.claim(hold, deliveries)
+        if request_count and (grants or request_count > 1):
+            hold.grants = _add_requests(grants, hold, request_count)
         if ttl_ms:
             hold.ttl_ms = ttl_ms
             hold.expires_ms = self.now_ms + ttl_ms
@@ -289,6 +297,29 @@ class LockTable:
             request.permits,
             request.limit,
         )
+
+    def withdraw_grant(self, hold: Hold, token: int) -> bool:
+        """Remove one request that was granted `token`, unless it is the hold's only request.
+
+        Once all requests with the current token are withdrawn, the hold returns to the previous
+        token and its weight. The weight never grows, because other clients may hold the difference.
+
+        Returns:
+            Whether other requests keep the hold. If not, the caller must drop it.
+        """
+        grants, lock = hold.copy_grants(), self.locks[hold.lock_name]
+        weight, count = grants.pop(token, (0, 0))
+        if count > 1:
+            grants[token] = weight, count - 1
+        if not grants:
+            return False
+        weight = min(hold.weight, grants[max(grants)][0])
+        request = LockRequest(lock.name, lock.type_of(weight), weight, lock.limit)
+        self._grant_one(self.clients[hold.client_id], request)
+        # The token is the timer's sort key, and the heap does not notice a lower key by itself.
+        hold.grants, hold.token, hold.timer_ms = grants, max(grants), 0
+        self.schedule(hold)
+        return True
 
     def insert(self, hold: Hold, limit: int) -> None:
         """Add a hold that already has a token. The caller must ensure that it fits."""
@@ -462,3 +493,15 @@ class LockTable:
         if not waits:
             client.waits = None
             self.remove_client_if_idle(waiter.client_id)
+
+
+def _add_requests(
+    grants: dict[int, tuple[int, int]], hold: Hold, count: int
+) -> dict[int, tuple[int, int]]:
+    """Add requests that were just granted `hold` to a copy of its `grants`, and return the copy."""
+    grants[hold.token] = hold.weight, count + grants.get(hold.token, (0, 0))[1]
+    if len(grants) > MAX_TOKENS_PER_HOLD:
+        # The requests of the oldest token cannot be withdrawn anymore, but still keep the hold.
+        oldest, successor = sorted(grants)[:2]
+        grants[successor] = grants[successor][0], grants[successor][1] + grants.pop(oldest)[1]
+    return grants
