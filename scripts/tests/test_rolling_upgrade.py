@@ -116,8 +116,8 @@ async def test_lock_rules_change_only_after_the_last_upgrade(tmp_path: Path) -> 
             for leader in range(cluster.size):
                 if (await send(cluster, leader, "/status"))["state"] != "LEADER":
                     await send(cluster, leader, "/admin/transfer", {"target": f"node{leader + 1}"})
-                is_kept = await keeps_hold_after_withdrawn_renewal(cluster, f"{index}-{leader}")
-                assert is_kept == (index == cluster.size - 1)
+                is_held = await keeps_hold_after_withdrawn_renewal(cluster, f"{index}-{leader}")
+                assert is_held == (index == cluster.size - 1)
         install(cluster, old_main_file)
         assert await cluster.nodes[0].terminate() == 0
         shutil.rmtree(cluster.views[0].data_dir)

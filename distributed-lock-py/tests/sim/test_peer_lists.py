@@ -111,7 +111,7 @@ async def test_repair_after_a_replacement(service, leader, erased, peers):
 @pytest.mark.parametrize("peers", ["132", "213", "231", "312", "321", "4321"])
 @simulated()
 async def test_cluster_restarts_with_another_order_and_an_empty_disk(service, peers):
-    """No log contains an address, and the empty node starts before any peer can inform it."""
+    """The logs contain no addresses, and the empty node starts before its peers."""
     nodes, ledger = Nodes(service), Ledger(service)
     await ledger.acquire(2)
     nodes.stop(1, 2, 3)

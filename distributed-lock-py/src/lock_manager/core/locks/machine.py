@@ -722,7 +722,7 @@ class LockMachine:
             return WithdrawDone(found=False)
         if not isinstance(admission, CachedReply):
             return admission
-        cached, releases, is_any_hold_kept = admission, [], False
+        cached, releases, has_remaining_hold = admission, [], False
         if cached.reply is None:
             self._end_ticket(self.tickets[cached.ticket], Withdrawn())
         elif isinstance(cached.reply, Acquired):
@@ -733,12 +733,12 @@ class LockMachine:
                 if self.required_rules >= GRANT_COUNT_RULES and self.table.withdraw_grant(
                     hold, grant.fencing_token
                 ):
-                    is_any_hold_kept = True
+                    has_remaining_hold = True
                 else:
                     self._reserve_if_early(hold)
                     self._drop_hold(hold)
                     releases.append(Released(hold.lock_name, hold.client_id))
-        if is_any_hold_kept:  # A repeated withdrawal must not remove another request from it.
+        if has_remaining_hold:  # A repeated withdrawal must not remove another request from it.
             self.reply_cache.replace_reply(
                 command.client_id, command.request_id, Withdrawn(), self.now_ms
             )
