@@ -99,3 +99,23 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
 print(pending.result())
 """
     assert run_program(library, source) == ["connected"]
+
+
+@pytest.mark.parametrize("library", MONKEY_PATCHES)
+def test_result_of_a_thread_pool_wakes_the_idle_loop(library):
+    source = """
+import asyncio, time
+from concurrent.futures import ThreadPoolExecutor
+from nodekit.client import blocking
+
+def work():
+    time.sleep(0.05)  # The loop has no timer, so it now waits only for its sockets.
+    return "finished"
+
+async def use_pool():
+    with ThreadPoolExecutor() as pool:
+        return await asyncio.get_running_loop().run_in_executor(pool, work)
+
+print(blocking.submit(use_pool()).result(20))
+"""
+    assert run_program(library, source) == ["finished"]

@@ -48,4 +48,4 @@ if __name__ == "__main__":
     django.setup()
     now_s = time.time()  # A test would fail if a rate limit's window ended between its requests.
     with mock.patch("django_ratelimit.core.time", SimpleNamespace(time=lambda: now_s)):
-        sys.exit(DiscoverRunner().run_tests(["django_ratelimit.tests", "__main__.SessionTests"]))
+        sys.exit(DiscoverRunner().run_tests(["django_ratelimit.tests", "__main__"]))
