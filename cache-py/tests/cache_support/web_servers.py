@@ -51,7 +51,7 @@ def command_line(server: str, address: str, application: str) -> list[str]:
 async def serve(
     root: Path, program: str, application: str, **variables: str
 ) -> AsyncIterator[Server]:
-    """Run a server. Afterward, check that it has exited without any error."""
+    """Run a server. Afterward, check that it has exited without an unexpected error."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     log_file = root / "server.log"
     with log_file.open("wb") as log:
@@ -73,4 +73,9 @@ async def serve(
         await server.wait()
         log_text = log_file.read_text("utf-8")
         print(log_text[:4000])
-    assert log_text.count("Traceback") == 0
+    expected_count = 0
+    if sys.version_info >= (3, 13) and variables.get("BACKEND") == "EmbeddedCache":
+        # At exit, gevent cannot join the workers of the node's pools. See docs/fault-model.md.
+        expected_count = log_text.count("Exception ignored on threading shutdown")
+        assert expected_count == log_text.count("greenlet.error: Cannot switch to a different")
+    assert log_text.count("Traceback") == expected_count
