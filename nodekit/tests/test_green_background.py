@@ -49,7 +49,8 @@ def test_no_greenlet_runs_after_the_last_exit_handler(library):
 import atexit, {library}
 from nodekit.client.background import native_sleep, shared_loop
 
-atexit.register({library}.spawn, print, "resumed")
+# On Python 3.15, gevent's `spawn` can crash if it is called without a Python frame.
+atexit.register(lambda: {library}.spawn(print, "resumed"))
 shared_loop().call_soon(native_sleep, 0.2)  # The exit then has to wait for the loop.
 """
     assert run_program(library, source) == []
