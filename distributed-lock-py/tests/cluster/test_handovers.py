@@ -197,6 +197,25 @@ async def test_handlers_of_one_connection_share_its_permit(async_client, name, u
     assert not await async_client.holders(name)
 
 
+async def test_second_release_of_a_handler_spares_another_connection(async_client, name):
+    seats = async_client.lock(name, **PERMITS)
+
+    async def connect():
+        await seats.acquire()
+
+    async def disconnect():
+        await seats.release()
+
+    async def serve(handlers):
+        for handler in handlers:
+            await handler()
+
+    await asyncio.create_task(serve([connect]))
+    with pytest.raises(RuntimeError, match="not held"):
+        await asyncio.create_task(serve([connect, disconnect, disconnect]))
+    assert len(await async_client.holders(name)) == 1
+
+
 async def test_asyncio_condition_wakes_consumers_repeatedly(async_client, name):
     condition, items, waits = asyncio.Condition(async_client.lock(name)), [], asyncio.Semaphore(0)
 

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any
 
@@ -95,15 +94,6 @@ class CallerLoop:
             return False
         return True
 
-    def call_at_shutdown(self, function: Callable[[], Awaitable[None]]) -> None:
-        """Await a function on the loop when that shuts down, or when this object is freed.
-
-        An event loop has no hook for that, but it closes the unfinished asynchronous generators.
-        """
-        self._finalizer = _await_on_close(function)
-        with suppress(StopIteration):
-            self._finalizer.asend(None).send(None)
-
     def measure_stall_s(self, now_s: float) -> float:
         """Return for how long the loop has ignored a ping. If it has responded, send another."""
         if (pinged_s := self._pinged_s) is None:
@@ -113,10 +103,3 @@ class CallerLoop:
 
     def _respond(self) -> None:
         self._pinged_s = None
-
-
-async def _await_on_close(function: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
-    try:
-        yield
-    finally:
-        await function()

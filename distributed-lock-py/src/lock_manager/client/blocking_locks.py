@@ -254,10 +254,12 @@ class Lock(LookupTarget):
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
-        hold = self._select(self._caller(calling_frame()), is_reading=False)
-        if hold is None:
-            raise not_held()
-        hold.release(report_loss=True)
+        caller = self._caller(calling_frame())
+        while (hold := self._select(caller, is_reading=False)) is not None:
+            if hold.lock_holds.take(hold):
+                hold.release(report_loss=True)
+                return
+        raise not_held()
 
     def __enter__(self) -> LockHandle:
         spec = require_spec(self._source)

@@ -23,8 +23,8 @@ class CallerClaim(Acquisition):
     Attributes:
         is_block: Whether the claim belongs to a `with` block. No other caller can release it.
         holds: The holds that share this claim. There are several if the lock was reentered.
-        is_closed: Whether the last hold has ended, so that no hold can join.
-        holds_mutex: Guards `holds` and `is_closed`, because the threads of one owner may reenter
+        is_joinable: Whether a hold can join. It is false once the last hold has ended.
+        holds_mutex: Guards `holds` and `is_joinable`, because the threads of one owner may reenter
             and release concurrently. It is reentrant for signal handlers and finalizers.
         is_ended: Whether the caller no longer has or wants the locks.
         is_abandoned: Whether the background thread has the task of settling the claim.
@@ -32,7 +32,8 @@ class CallerClaim(Acquisition):
         observers: An ordered set of functions that `report_change` calls, on any thread.
     """
 
-    is_closed = is_ended = is_abandoned = is_released = False
+    is_joinable = True
+    is_ended = is_abandoned = is_released = False
 
     def __init__(self, spec: LockSpec, client_id: str, *, is_block: bool) -> None:
         super().__init__(spec, client_id)

@@ -86,9 +86,11 @@ class LocalMutexes:
         try:
             async with asyncio.timeout_at(deadline_s):
                 await turn.future
-        except BaseException:
+        except BaseException as error:
             with self._guard:
                 waiters.pop(turn, None)
-                if turn.is_granted:  # The task was canceled just as it got the mutex.
-                    self.release((name,))
+            if turn.is_granted and isinstance(error, TimeoutError):
+                return  # The event loop was blocked, so the timer and the grant are due together.
+            if turn.is_granted:
+                self.release((name,))
             raise

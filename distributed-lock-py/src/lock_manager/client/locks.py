@@ -187,10 +187,11 @@ class Lock(LookupTarget, AsyncOnly):
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
-        hold = self._select(self._caller(calling_frame()), is_reading=False)
-        if hold is None:
-            raise not_held()
-        return hold.release()
+        caller = self._caller(calling_frame())
+        while (hold := self._select(caller, is_reading=False)) is not None:
+            if hold.lock_holds.take(hold):
+                return hold.release()
+        raise not_held()
 
     async def __aenter__(self) -> LockHandle:
         spec = require_spec(self._source)

@@ -11,7 +11,6 @@ import math
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -116,6 +115,10 @@ class Acquisition:
         if self.holding is not None:
             # That caller may be waiting for a parent task that does not wait for its children.
             self.holding.inherited.clear()
+
+    async def confirm(self, protocol: LockProtocol, lease: Lease) -> None:
+        """Renew a grant that has arrived late, before the caller gets it."""
+        await protocol.confirm(lease)
 
     def close_request(self, status: int | None = None) -> None:
         """Let the cluster forget the latest acquire request."""
@@ -226,30 +229,28 @@ class LockProtocol:
         renewed first.
         """
         clock = self._now
-        create_lease = partial(
-            Lease, acquisition.client_id, reply.body, acquisition.spec.options.ttl_ms, clock
-        )
-        lease = acquisition.lease = create_lease()
+        lease = Lease(acquisition.client_id, reply.body, acquisition.spec.options.ttl_ms, clock)
+        acquisition.lease = lease
         acquisition.close_request()
         remaining_ms = reply.body["expires_in_ms"]
         remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
         if clock() - reply.sent_s < remaining_s / 2:
             lease.extend(reply.sent_s, remaining_s)
         else:
-            timeout_s = min(lease.duration_s, self._timeout_s)
-            try:
-                await self.renew([lease], timeout_s=timeout_s)
-                while lease.expires_s <= clock():  # The client was blocked during the renewal too.
-                    lease = acquisition.lease = create_lease()
-                    await self.renew([lease], timeout_s=timeout_s)
-            except LockError as error:
-                log.warning("keepalive failed: %s", error)
-                lease.mark_lost()
+            await acquisition.confirm(self, lease)
         if lease.lost:
             raise lease_lost(acquisition.spec.names)
         return lease
 
     # Renewing
+
+    async def confirm(self, lease: Lease) -> None:
+        """Renew a lease whose start is unknown, or mark it as lost."""
+        try:
+            await self.renew([lease], timeout_s=min(lease.duration_s, self._timeout_s))
+        except LockError as error:
+            log.warning("keepalive failed: %s", error)
+            lease.mark_lost()
 
     async def renew(self, leases: Sequence[Lease], *, timeout_s: float) -> None:
         """Renew leases that have the same owner, and mark those that were lost.

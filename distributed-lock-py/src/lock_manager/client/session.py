@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterable
 from functools import partial
 from typing import Any
@@ -75,6 +76,11 @@ class Claim(CallerClaim):
         if isinstance(outer, Claim):
             self.mutexes = outer.mutexes
 
+    async def confirm(self, protocol: LockProtocol, lease: Lease) -> None:
+        """Let the background thread renew a late grant, because this loop may be blocked again."""
+        self.session.confirm(self, lease)
+        await self.wait_until(lambda: lease.expires_s < math.inf or lease.lost, math.inf)
+
     def interrupt(self) -> None:
         """Stop the acquire if it is still in progress. Call this on `caller_loop`."""
         if self.task is not None:
@@ -103,12 +109,12 @@ class Session:
         self.holds = ClientHolds()
         self._is_closed = False
         self._ending: dict[Claim, None] = {}  # The unsettled claims that have ended.
-        self._callers: dict[asyncio.AbstractEventLoop, CallerLoop] = {}
-        self._first_loop = asyncio.get_running_loop()
+        self._caller: CallerLoop | None = None  # Cached for the most recent caller.
         self._background = background
-        self._protocol, self._background_protocol = (
-            LockProtocol(Cluster(settings, AsyncioTransport(background.now)), timeout_s)
-            for _ in range(2)
+        transport = AsyncioTransport(background.now, home_loop=asyncio.get_running_loop())
+        self._protocol = LockProtocol(Cluster(settings, transport), timeout_s)
+        self._background_protocol = LockProtocol(
+            Cluster(settings, AsyncioTransport(background.now)), timeout_s
         )
         self._renewer = Renewer(
             self._background_protocol,
@@ -121,15 +127,9 @@ class Session:
 
     def caller_loop(self) -> CallerLoop:
         """Return the object that represents the running event loop."""
-        loop = asyncio.get_running_loop()
-        if (caller := self._callers.get(loop)) is None:
-            for other_loop in list(self._callers):
-                if other_loop.is_closed():
-                    self._callers.pop(other_loop, None)
-            caller = self._callers[loop] = CallerLoop()
-            # `close` reaches only its own loop, and some frameworks create one for each request.
-            if loop is not self._first_loop:
-                caller.call_at_shutdown(self._protocol.cluster.close)
+        caller = self._caller
+        if caller is None or caller.loop is not asyncio.get_running_loop():
+            caller = self._caller = CallerLoop()
         return caller
 
     # Acquiring
@@ -164,6 +164,18 @@ class Session:
         self._watchdog.forget(claim)
         self._renewer.add(lease, partial(self._on_lost, claim))
         return lease
+
+    def confirm(self, claim: Claim, lease: Lease) -> None:
+        """Renew a late grant on the background thread, and from then on keep renewing it."""
+
+        async def confirm() -> None:
+            await self._background_protocol.confirm(lease)
+            if not (claim.is_ended or lease.lost):
+                self._renewer.add(lease, claim.report_change)
+            claim.report_change()
+
+        transport = self._background_protocol.cluster.transport
+        self._background.call_soon(lambda: transport.spawn(confirm()))
 
     def _check_open(self) -> None:
         if self._is_closed:

@@ -90,9 +90,9 @@ class Attempt:
         hold.first_number = self._predecessors[0].first_number
         if hold.claim.spec.options.reentrant:
             return []
-        replaced = [each for each in self._predecessors if not each.is_block and each.handle.lost]
-        self.lock_holds.remember_replaced(replaced)
-        return replaced
+        return self.lock_holds.replace(
+            [each for each in self._predecessors if not each.is_block and each.handle.lost]
+        )
 
     def fail(self, error: BaseException) -> None:
         """Record the caller unless it has an earlier hold, and add any advice to the error."""

@@ -31,11 +31,13 @@ class FormerHolders:
         return bool(self._functions or self._failures)
 
     def add(self, owner: Owner) -> None:
-        """Remember an owner, unless it has a name or its function has returned."""
+        """Remember an owner, unless it has a name, or is a thread whose function has returned."""
         if (lookup := owner.delegation) is not None and owner.requester:
             self._add_function(lookup.worker, None if lookup.task else lookup.function)
+        elif owner.scope is not None and owner.task:
+            self._add_function(owner.task, None)
         elif owner.scope is not None and (function := owner.scope.function) is not None:
-            self._add_function(owner.worker, None if owner.task else function)
+            self._add_function(owner.worker, function)
 
     def add_failure(self, owner: Owner) -> None:
         """Remember one call. Only a renewal drops its frames, so the lock must be held."""

@@ -28,14 +28,15 @@ class Hold(Generic[C, H]):
         is_active: Whether the hold has been granted and has not ended.
         is_listed: Whether requests through other lock objects can find the hold.
         has_shared_handle: Whether `acquire_handle` has returned the handle.
-        is_exchanged: Whether the hold ends although its owner may go on to use another. Another
-            caller releases the permit in place of its own, or the owner has replaced a lost hold.
+        is_exchanged: Whether another caller has chosen this permit among several to release.
+        is_replaced: Whether the hold was lost, and its owner has acquired the lock again.
         was_released_by_handle: Whether the exit of the hold's block has nothing left to release.
         keys: The keys under which `client_holds` stores the hold.
     """
 
     handle: H
-    is_active = is_listed = has_shared_handle = is_exchanged = was_released_by_handle = False
+    is_active = is_listed = is_exchanged = is_replaced = False
+    has_shared_handle = was_released_by_handle = False
     keys: Sequence[Hashable] = ()
 
     def __init__(self, attempt: Attempt, claim: C) -> None:
@@ -54,7 +55,7 @@ class Hold(Generic[C, H]):
         """Whether later code in the hold's context may have to find the hold there."""
         scope = self.owner.scope
         if not self.is_listed:
-            return self.is_exchanged  # See `LockHolds.remember_replaced`.
+            return self.is_replaced
         return self.is_direct if scope is None else not scope.has_left_context
 
     def add_block(self, frame: FrameType | None) -> None:
@@ -68,9 +69,9 @@ class Hold(Generic[C, H]):
         """Add the hold to its claim. Return false if the claim's last hold has already ended."""
         claim = self.claim
         with claim.holds_mutex:
-            if not claim.is_closed:
+            if claim.is_joinable:
                 claim.holds.add(self)
-            return not claim.is_closed
+            return claim.is_joinable
 
     def end(self) -> bool:
         """End the hold, and return whether its claim has no other. This can be repeated."""
@@ -80,8 +81,8 @@ class Hold(Generic[C, H]):
         claim = self.claim
         with claim.holds_mutex:
             claim.holds.discard(self)
-            claim.is_closed = not claim.holds
-            return claim.is_closed
+            claim.is_joinable = bool(claim.holds)
+            return not claim.is_joinable
 
 
 AnyHold = Hold[Any, Any]

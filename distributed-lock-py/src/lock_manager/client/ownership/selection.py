@@ -13,7 +13,7 @@ A former holder stops after step 2 if it is a task, and otherwise after step 1.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Generic, cast
 
 from lock_manager.client.errors import AmbiguousHold, not_held
@@ -29,35 +29,40 @@ MAX_SCANNED_HOLDS = 16  # Above this, the client's index is faster than visiting
 class LockHolds(Generic[T]):
     """The holds that were acquired through one lock object."""
 
-    # The lost holds that their owner has replaced by acquiring again. It may have passed them to
-    # workers, whose `release` must not end the new holds.
-    _replaced: Sequence[T] = ()
-
     def __init__(self) -> None:
         self.former_holders = FormerHolders()
-        self._all: dict[T, None] = {}  # An ordered set.
+        # Both are ordered sets. Their values are true, so that `pop` shows who has removed a hold.
+        self._all: dict[T, bool] = {}
+        # The lost holds that their owner has replaced by acquiring again. It may have passed them
+        # to workers, whose `release` must not end the new holds.
+        self._replaced: dict[T, bool] = {}
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         return type(self), ()  # A copy of a lock holds nothing.
 
     def add(self, hold: T) -> None:
         """Add a hold."""
-        self._all[hold] = None
+        self._all[hold] = True
         if self.former_holders:
             self.former_holders.discard(hold.owner)
 
-    def discard(self, hold: T) -> None:
-        """Remove a hold if it is present, and remember its owner as a former holder."""
-        if hold not in self._all:
-            return
+    def discard(self, hold: T) -> bool:
+        """Remove a hold, and remember its owner as a former holder. Return whether it was here."""
+        if not self._all.pop(hold, False):
+            return False
         if hold.is_exchanged:  # Its owner may still release one of the other permits.
             self.former_holders.discard(hold.owner)
         else:
             self.former_holders.add(hold.owner)
-        self._all.pop(hold, None)
         if not self._all:
-            self._replaced = ()
+            self._replaced.clear()
             self.former_holders.drop_frames()
+        return True
+
+    def take(self, hold: T) -> bool:
+        """Reserve a selected hold for release. Return false if another thread was faster."""
+        hold.client_holds.discard(hold)
+        return self.discard(hold) or self._replaced.pop(hold, False)
 
     def add_failure(self, owner: Owner) -> None:
         """Remember an owner whose acquire has failed or was canceled."""
@@ -65,11 +70,12 @@ class LockHolds(Generic[T]):
         if not self._all:
             self.former_holders.drop_frames()
 
-    def remember_replaced(self, holds: list[T]) -> None:
-        """Keep lost holds for the callers that may still release them."""
+    def replace(self, lost_holds: list[T]) -> list[T]:
+        """Keep lost holds only for workers that may release them. Return those that must end."""
+        holds = [hold for hold in lost_holds if self._all.pop(hold, False)]
         for hold in holds:
-            hold.is_exchanged = True
-        self._replaced = [*self._replaced, *holds]
+            self._replaced[hold] = hold.is_replaced = True
+        return holds
 
     def is_held(self) -> bool:
         """Return whether any hold is not lost."""
@@ -117,7 +123,6 @@ class LockHolds(Generic[T]):
         hold = hold or self._choose(holds, is_reading=is_reading)
         if hold is not None and not is_reading:
             hold.is_exchanged = len(holds) > 1 and hold.claim.spec.is_interchangeable
-            self._forget_replaced(hold)
         return hold
 
     def select_own(self, caller: Caller, *, is_reading: bool) -> T | None:
@@ -186,13 +191,9 @@ class LockHolds(Generic[T]):
 
     def _choose(self, holds: list[T], *, is_reading: bool) -> T | None:
         """Apply `select_any`. A permit that was lost and replaced is released before the others."""
-        if holds and self._replaced and not is_reading and holds[0].claim.spec.is_interchangeable:
-            return self._forget_replaced(self._replaced[0])
+        if holds and not is_reading and holds[0].claim.spec.is_interchangeable:
+            holds = list(self._replaced) or holds
         return select_any(holds, is_reading=is_reading)
-
-    def _forget_replaced(self, hold: T) -> T:
-        self._replaced = [each for each in self._replaced if each is not hold]
-        return hold
 
 
 def select_any(holds: list[T], *, is_reading: bool) -> T | None:
