@@ -189,6 +189,20 @@ async def test_cancellation_disconnects_only_its_own_request():
         assert pair.node.disconnected == ["/slow?canceled"]
 
 
+async def test_burst_is_sent_in_frames_of_growing_size():
+    async with connected() as pair:
+        waiting, waiting_request = await pair.start_waiting()
+        sent, sent_counts, attempts = [], set(), []
+        request = Request("GET", "/read?key=a", Safety.READ, on_send=lambda: sent.append(True))
+        for _ in range(100):
+            attempts.append(pair.group.transport.start_first(pair.group.nodes.preferred, request))
+            sent_counts.add(len(sent))
+        assert sorted(sent_counts) == [0, 16, 33, 67]
+        waiting_request.respond(b"1")
+        await waiting
+        await wait_until(lambda: all(attempt.response for attempt in attempts))
+
+
 async def test_request_that_is_canceled_before_its_frame_is_never_sent():
     async with connected() as pair:
         waiting, waiting_request = await pair.start_waiting()
