@@ -7,6 +7,7 @@ import contextlib
 import gc
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 import lock_manager
 from lock_manager import blocking
 from lock_manager.client.cluster import Cluster
+from lock_manager.vendor.nodekit.client.monitor import NodeMonitor
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -94,6 +96,21 @@ def test_each_short_lived_loop_closes_its_connections(other, name):
     assert all(asyncio.run(view()) for _ in range(5))
     other.close()
     gc.collect()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_client_does_not_keep_a_discarded_loop_alive(other, name, monkeypatch):
+    @other.lock(name)
+    async def view():
+        return weakref.ref(asyncio.get_running_loop())
+
+    # A discarded loop would also discard the task that refreshes the members, with a warning.
+    monkeypatch.setattr(NodeMonitor, "refresh_if_due", lambda *_: None)
+    loops = [asyncio.SelectorEventLoop().run_until_complete(view()) for _ in range(5)]
+    asyncio.run(view())
+    for _ in range(2):  # The first collection only runs the finalizers.
+        gc.collect()
+    assert [loop() for loop in loops] == [None] * 5
 
 
 async def test_tasks_of_concurrent_loops_take_turns(client, name):

@@ -122,6 +122,24 @@ async def test_task_whose_permit_another_caller_released_releases_the_other(asyn
     assert not await async_client.holders(name)
 
 
+def test_concurrent_releases_end_different_permits(client, name, monkeypatch):
+    permits, both_selected = client.lock(name, **PERMITS), threading.Barrier(2)
+    select, selections = blocking.Lock._select, []
+
+    def select_together(*args, **kwargs):
+        selections.append(hold := select(*args, **kwargs))
+        if len(selections) <= 2:
+            both_selected.wait(60)
+        return hold
+
+    for _ in range(2):
+        permits.acquire()
+    monkeypatch.setattr(blocking.Lock, "_select", select_together)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda _: permits.release(), range(2)))
+    assert not client.holders(name)
+
+
 def test_release_spares_a_permit_whose_handle_was_returned(client, name):
     permits = client.lock(name, **PERMITS)
     held = in_thread(lambda: permits.acquire_handle())

@@ -51,6 +51,11 @@ class Alarm:
         self._due_s = math.inf
         self._timer: asyncio.TimerHandle | None = None
 
+    @property
+    def is_set(self) -> bool:
+        """Whether the timer is running."""
+        return self._due_s < math.inf
+
     def set(self, due_s: float) -> None:
         """Run the callback at this time or earlier."""
         if due_s < self._due_s:

@@ -33,12 +33,12 @@ class BlockCanceler:
         self.canceled_task: asyncio.Task[Any] | None = None
         self._owner = hold.owner
         self._claim = claim = hold.claim
-        self._first_task = asyncio.current_task()
+        self._first_task = hold.owner.task
         self._other_cancel_count = self._first_task.cancelling() if self._first_task else 0
         self._interval_s = MIN_SEARCH_INTERVAL_S
         self._is_stopped = False
         # A named owner can reenter a claim from another event loop than that of the claim.
-        self._loop = claim.session.caller_loop()
+        self._loop = claim.session.caller_loop(self._first_task)
         claim.observers[self._on_change] = None
 
     def stop(self) -> bool:

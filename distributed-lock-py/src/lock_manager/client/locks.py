@@ -320,7 +320,7 @@ class Lock(LookupTarget, AsyncOnly):
         if claim is not None and (hold := _TaskHold(attempt, claim)).join_claim():
             lease = claim.lease
         else:
-            claim = Claim(session, spec, is_block=is_block)
+            claim = Claim(session, spec, caller.task, is_block=is_block)
             attempt.prepare(claim)
             hold = _TaskHold(attempt, claim)
             try:

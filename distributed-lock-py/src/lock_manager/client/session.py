@@ -61,14 +61,16 @@ class Claim(CallerClaim):
         was_interrupted: Whether the client has canceled that task, because it was closed.
     """
 
-    task: asyncio.Task[Any] | None = None
     has_mutexes = was_interrupted = False
 
-    def __init__(self, session: Session, spec: LockSpec, *, is_block: bool) -> None:
+    def __init__(
+        self, session: Session, spec: LockSpec, task: asyncio.Task[Any] | None, *, is_block: bool
+    ) -> None:
         super().__init__(spec, session.client_id, is_block=is_block)
         self.session = session
         self.mutexes = session.mutexes
-        self.caller_loop = session.caller_loop()
+        self.task = task
+        self.caller_loop = session.caller_loop(task)
 
     def nest_in(self, outer: CallerClaim) -> None:
         """Use the ID of the caller's first claim, and the mutexes that belong to that ID."""
@@ -125,10 +127,10 @@ class Session:
         self._watchdog = Watchdog(background, self._background_protocol.cluster, self.abandon)
         self._closing: asyncio.Task[None] | None = None
 
-    def caller_loop(self) -> CallerLoop:
-        """Return the object that represents the running event loop."""
-        caller = self._caller
-        if caller is None or caller.loop is not asyncio.get_running_loop():
+    def caller_loop(self, task: asyncio.Task[Any] | None = None) -> CallerLoop:
+        """Return the running event loop. Passing the current task saves a system call."""
+        caller, loop = self._caller, task.get_loop() if task else asyncio.get_running_loop()
+        if caller is None or caller.loop is not loop:
             caller = self._caller = CallerLoop()
         return caller
 
@@ -136,7 +138,7 @@ class Session:
 
     async def acquire(self, claim: Claim, wait_ms: int | None) -> Lease:
         """Acquire the locks of a claim. If that fails or is canceled, leave nothing behind."""
-        task = claim.task = asyncio.current_task()
+        task = claim.task
         cancel_count = 0 if task is None else task.cancelling()
         # `_close` sets its flag before it reads the claims, so one of the two sees the other.
         self.unsettled[claim] = True

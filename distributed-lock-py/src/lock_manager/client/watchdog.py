@@ -55,7 +55,8 @@ class Watchdog(Generic[C]):
     def watch(self, claim: C, caller: CallerLoop | None) -> None:
         """Supervise a claim whose requests `caller` sends. None stands for an unawaited release."""
         self._claims[claim] = caller
-        self._alarm.set(self._now() + CHECK_INTERVAL_S)
+        if not self._alarm.is_set:
+            self._alarm.set(self._now() + CHECK_INTERVAL_S)
 
     def forget(self, claim: C) -> None:
         """Stop supervising a claim."""

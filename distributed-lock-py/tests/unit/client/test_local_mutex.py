@@ -50,6 +50,16 @@ async def test_task_canceled_during_handoff_passes_mutex_on() -> None:
     assert order == ["next in", "next out"]
 
 
+async def test_mutex_that_is_free_when_the_timer_fires_is_taken() -> None:
+    mutexes = LocalMutexes()
+    await mutexes.acquire("a", None)
+    waiting = asyncio.create_task(mutexes.acquire("a", 0))
+    await asyncio.sleep(0)
+    mutexes.release("a")
+    await waiting
+    assert not mutexes.are_free("a")
+
+
 async def test_zero_timeout_fails_even_during_handoff() -> None:
     mutexes, order = LocalMutexes(), list[str]()
     async with holding(mutexes, "ab", 0):

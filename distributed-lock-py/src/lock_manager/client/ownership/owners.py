@@ -37,7 +37,7 @@ serial_numbers = count()
 """The source of the numbers that order holds, lookups and owners by their creation."""
 
 
-def _current_task() -> object:
+def _current_task() -> asyncio.Task[Any] | None:
     try:
         return asyncio.current_task()
     except RuntimeError:  # No event loop is running.
