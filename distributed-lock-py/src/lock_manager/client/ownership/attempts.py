@@ -82,9 +82,9 @@ class Attempt:
         Reentrant holds are not replaced, because each of them has its own `release`.
         """
         hold.is_active, hold.claim.find_holding = True, None
-        self.lock_holds.add(hold)
         self.client_holds.add(hold)
         contexts.add(hold)
+        self.lock_holds.add(hold)  # From here on, another thread can release the hold.
         if not self._predecessors:
             return []
         hold.first_number = self._predecessors[0].first_number

@@ -42,6 +42,7 @@ class LockHolds(Generic[T]):
 
     def add(self, hold: T) -> None:
         """Add a hold."""
+        self._client_holds = hold.client_holds  # It changes when the client is opened again.
         self._all[hold] = True
         if self.former_holders:
             self.former_holders.discard(hold.owner)
@@ -179,9 +180,8 @@ class LockHolds(Generic[T]):
         """Return the holds that may concern a caller, and whether each is in its context."""
         holds = self._all
         if len(holds) > MAX_SCANNED_HOLDS:
-            for latest in reversed(holds):
-                candidates = cast("dict[T, bool]", latest.client_holds.candidates(caller))
-                return {hold: candidates[hold] for hold in candidates if hold in holds}
+            candidates = cast("dict[T, bool]", self._client_holds.candidates(caller))
+            return {hold: candidates[hold] for hold in candidates if hold in holds}
         return {hold: contexts.contains(hold) for hold in list(holds)}
 
     def _of_same_worker(self, caller: Caller) -> list[T]:
