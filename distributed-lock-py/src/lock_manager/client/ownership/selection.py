@@ -31,7 +31,7 @@ class LockHolds(Generic[T]):
 
     def __init__(self) -> None:
         self.former_holders = FormerHolders()
-        # Both are ordered sets. Their values are true, so that `pop` shows who has removed a hold.
+        # Both are ordered sets. Their values are true, so only the first `pop` of a hold is true.
         self._all: dict[T, bool] = {}
         # The lost holds that their owner has replaced by acquiring again. It may have passed them
         # to workers, whose `release` must not end the new holds.
@@ -197,7 +197,7 @@ class LockHolds(Generic[T]):
 
 
 def select_any(holds: list[T], *, is_reading: bool) -> T | None:
-    """Return one of several holds that the caller cannot tell apart, or raise `AmbiguousHold`.
+    """Return one of several holds that a call could refer to, or raise `AmbiguousHold`.
 
     A release takes a lost permit first, so that it never frees one that another caller relies on.
     It spares the permits whose handles may be released later. Otherwise the holds must stand for
