@@ -27,23 +27,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 both_modes = pytest.mark.parametrize("reentrant", [False, True])
 
 
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(lock_cluster):
-    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
-        yield client
-
-
-@pytest.fixture
-async def async_client(lock_cluster):
-    async with lock_manager.LockClient(lock_cluster.urls) as client:
-        yield client
-
-
 class QueuePool:
     """A pool with one thread, as an application might write it."""
 

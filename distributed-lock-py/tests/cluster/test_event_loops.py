@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import threading
 import time
@@ -12,32 +11,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import lock_manager
-from lock_manager import blocking
 from lock_manager.client.cluster import Cluster
 from lock_manager.vendor.nodekit.client.monitor import NodeMonitor
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def other(lock_cluster):
-    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
-        yield client
-
-
-@pytest.fixture
-async def client(lock_cluster):
-    async with lock_manager.LockClient(lock_cluster.urls) as client:
-        yield client
-
-
-async def test_requests_are_sent_from_the_callers_thread(client, name, monkeypatch):
+async def test_requests_are_sent_from_the_callers_thread(async_client, name, monkeypatch):
     senders, post = set(), Cluster.post
 
     def record(cluster, path, body, **options):
@@ -46,7 +26,7 @@ async def test_requests_are_sent_from_the_callers_thread(client, name, monkeypat
 
     monkeypatch.setattr(Cluster, "post", record)
     monkeypatch.setattr("lock_manager.client.watchdog.Watchdog.watch", lambda *_: None)
-    lock = client.lock(name, ttl=600)
+    lock = async_client.lock(name, ttl=600)
     async with lock:
         pass
     await lock.acquire()
@@ -55,8 +35,8 @@ async def test_requests_are_sent_from_the_callers_thread(client, name, monkeypat
 
 
 @pytest.mark.parametrize("form", ["dropped", "stored", "awaited by a task"])
-async def test_release_completes_while_the_loop_is_blocked(client, other, name, form):
-    lock = client.locks([name, f"{name}2"], ttl_ms=None)
+async def test_release_completes_while_the_loop_is_blocked(async_client, client, name, form):
+    lock = async_client.locks([name, f"{name}2"], ttl_ms=None)
     held = await lock.acquire_handle()
     release = lock.release()
     if form == "dropped":
@@ -64,43 +44,43 @@ async def test_release_completes_while_the_loop_is_blocked(client, other, name, 
     elif form == "awaited by a task":
         release = asyncio.ensure_future(release)
         await asyncio.sleep(0)
-    with other.locks([name, f"{name}2"], wait=60):
+    with client.locks([name, f"{name}2"], wait=60):
         pass
     if release is not None:
         await release
     assert not await held.wait_lost()
 
 
-async def test_stored_release_completes_on_a_running_loop(client, name):
-    lock = client.lock(name, ttl_ms=None)
+async def test_stored_release_completes_on_a_running_loop(async_client, name):
+    lock = async_client.lock(name, ttl_ms=None)
     await lock.acquire()
     release = lock.release()
     assert await lock.acquire(timeout=60)
     await release
-    assert await client.holders(name)
+    assert await async_client.holders(name)
 
 
-async def test_first_acquire_outlasts_a_block_longer_than_its_wait(client, name):
-    acquire = asyncio.create_task(client.lock(name, wait=2).acquire())
+async def test_first_acquire_outlasts_a_block_longer_than_its_wait(async_client, name):
+    acquire = asyncio.create_task(async_client.lock(name, wait=2).acquire())
     await asyncio.sleep(0)
     time.sleep(3)  # noqa: ASYNC251 - block the loop
     assert await acquire
 
 
 @pytest.mark.filterwarnings("error")
-def test_each_short_lived_loop_closes_its_connections(other, name):
-    @other.lock(name)
+def test_each_short_lived_loop_closes_its_connections(client, name):
+    @client.lock(name)
     async def view():
         return True
 
     assert all(asyncio.run(view()) for _ in range(5))
-    other.close()
+    client.close()
     gc.collect()
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_client_does_not_keep_a_discarded_loop_alive(other, name, monkeypatch):
-    @other.lock(name)
+def test_client_does_not_keep_a_discarded_loop_alive(client, name, monkeypatch):
+    @client.lock(name)
     async def view():
         return weakref.ref(asyncio.get_running_loop())
 
@@ -113,12 +93,12 @@ def test_client_does_not_keep_a_discarded_loop_alive(other, name, monkeypatch):
     assert [loop() for loop in loops] == [None] * 5
 
 
-async def test_tasks_of_concurrent_loops_take_turns(client, name):
+async def test_tasks_of_concurrent_loops_take_turns(async_client, name):
     inside, tokens = [], []
 
     async def work():
         for _ in range(10):
-            async with client.lock(name, wait=60) as held:
+            async with async_client.lock(name, wait=60) as held:
                 inside.append(held)
                 await asyncio.sleep(0)
                 assert inside == [held]
@@ -132,31 +112,31 @@ async def test_tasks_of_concurrent_loops_take_turns(client, name):
     assert len(tokens) == 70
 
 
-async def test_loop_that_ends_leaves_no_hold_and_no_waiter(client, other, name):
+async def test_loop_that_ends_leaves_no_hold_and_no_waiter(async_client, client, name):
     async def start_and_return():
-        lock = client.lock(name, ttl_ms=None)
+        lock = async_client.lock(name, ttl_ms=None)
         await lock.acquire()
-        waiting = asyncio.create_task(client.lock(name, lock_type="shared").acquire())
-        await client.holders(name)
+        waiting = asyncio.create_task(async_client.lock(name, lock_type="shared").acquire())
+        await async_client.holders(name)
         lock.release()
         return waiting
 
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(asyncio.run, start_and_return()).result().cancelled()
-    assert other.lock(name).acquire(timeout=60)
+    assert client.lock(name).acquire(timeout=60)
 
 
-async def test_closing_ends_a_wait_on_another_loop(client, other, name):
+async def test_closing_ends_a_wait_on_another_loop(async_client, client, name):
     async def wait():
         with pytest.raises(RuntimeError, match="closed"):
-            await client.lock(name, ttl_ms=None).acquire()
+            await async_client.lock(name, ttl_ms=None).acquire()
         return asyncio.current_task().cancelling()
 
-    with other.lock(name, lock_type="shared"):
+    with client.lock(name, lock_type="shared"):
         waiting = asyncio.ensure_future(asyncio.to_thread(asyncio.run, wait()))
-        reader = other.lock(name, lock_type="shared")
+        reader = client.lock(name, lock_type="shared")
         while await asyncio.to_thread(reader.acquire, False):  # A waiting writer keeps readers out.
             reader.release()
-        await client.close()
+        await async_client.close()
         assert await waiting == 0
-    assert not other.holders(name)
+    assert not client.holders(name)

@@ -20,33 +20,11 @@ from fastapi import BackgroundTasks, FastAPI
 import lock_manager
 from lock_manager import blocking
 from lock_manager.client.ownership import bytecode
-from lock_support.shared_cluster import force_release
+from lock_support.shared_cluster import force_release, in_thread
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 PERMITS = {"lock_type": "semaphore", "limit": 3}
-
-
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(lock_cluster):
-    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
-        yield client
-
-
-@pytest.fixture
-async def async_client(lock_cluster):
-    async with lock_manager.LockClient(lock_cluster.urls) as client:
-        yield client
-
-
-def in_thread(function):
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(function).result()
 
 
 # Permits that other code releases

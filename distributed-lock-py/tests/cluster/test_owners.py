@@ -18,36 +18,14 @@ from asgiref.sync import sync_to_async
 
 import lock_manager
 from lock_manager import blocking
-from lock_support.shared_cluster import force_release
+from lock_support.shared_cluster import force_release, in_thread
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 @pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(lock_cluster):
-    with contextlib.closing(blocking.LockClient(lock_cluster.urls)) as client:
-        yield client
-
-
-@pytest.fixture
-async def async_client(lock_cluster):
-    async with lock_manager.LockClient(lock_cluster.urls) as client:
-        yield client
-
-
-@pytest.fixture
 def lock(client, name):
     return client.lock(name, reentrant=True, wait=0)
-
-
-def in_thread(function):
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(function).result()
 
 
 def hold(lock):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -36,3 +37,8 @@ def lock_cluster(module_cluster):
 def force_release(cluster, name):
     body = {"lock_name": name, "reason": "test"}
     blocking.run(admin_client.request(cluster.urls, "POST", "/admin/force_release", body=body))
+
+
+def in_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result()

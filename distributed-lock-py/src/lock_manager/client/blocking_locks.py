@@ -416,6 +416,6 @@ class Lock(LookupTarget):
                 lost_hold.abandon()
         except BaseException as error:
             hold.abandon()
-            attempt.fail(error)
+            attempt.fail(hold.claim, error)
             raise
         return hold

@@ -83,7 +83,7 @@ class LockHandle:
         """
         timeout_s = math.inf if timeout is None else to_seconds(timeout, "timeout")
         if (claim := self._claim) is None:
-            await asyncio.wait((asyncio.Future(),), timeout=None if timeout is None else timeout_s)
+            await asyncio.sleep(timeout_s)
         else:
             await claim.wait_until(lambda: claim.is_released or self.lost, timeout_s)
         return self.lost

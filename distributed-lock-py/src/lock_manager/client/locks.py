@@ -326,7 +326,7 @@ class Lock(LookupTarget, AsyncOnly):
             try:
                 lease = await session.acquire(claim, wait_ms)
             except BaseException as error:
-                attempt.fail(error)
+                attempt.fail(claim, error)
                 raise
             hold.join_claim()
         hold.handle = create_handle(spec.names, claim, lease)

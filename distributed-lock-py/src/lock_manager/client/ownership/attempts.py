@@ -31,7 +31,6 @@ class Attempt:
     """
 
     _advice = ""  # The remedy for a reentrant request that may wait for its own thread or task.
-    _claim: CallerClaim | None = None  # The new claim, if its `find_holding` refers to frames.
 
     def __init__(
         self,
@@ -66,7 +65,7 @@ class Attempt:
         if claim.spec.options.reentrant:
             self._advice = holds.warn_if_not_reentered(caller, claim.spec)
         if self._candidates is None:
-            self._claim, outer = claim, holds.first_claim(caller)
+            outer = holds.first_claim(caller)
             claim.find_holding = partial(holds.find_all_holding, caller, claim.spec)
         else:
             claim.holding, outer = holds.find_holding(self._candidates, caller, claim.spec)
@@ -94,10 +93,9 @@ class Attempt:
             [each for each in self._predecessors if not each.is_block and each.handle.lost]
         )
 
-    def fail(self, error: BaseException) -> None:
+    def fail(self, claim: CallerClaim, error: BaseException) -> None:
         """Record the caller unless it has an earlier hold, and add any advice to the error."""
-        if self._claim is not None:
-            self._claim.find_holding = None
+        claim.find_holding = None  # It refers to the caller's frames.
         if not self._predecessors:
             self.lock_holds.add_failure(self.owner)
         if self._advice and isinstance(error, LockHeld | LockTimeout):

@@ -40,7 +40,7 @@ class FormerHolders:
             self._add_function(owner.worker, function)
 
     def add_failure(self, owner: Owner) -> None:
-        """Remember one call. Only a renewal drops its frames, so the lock must be held."""
+        """Remember a failed call. Its frames stay alive until a renewal or `drop_frames`."""
         if owner.task or owner.requester or owner.occupies_worker or owner.scope is None:
             self.add(owner)
         else:

@@ -12,6 +12,8 @@ from lock_manager.client.ownership.owners import Caller, serial_numbers
 if TYPE_CHECKING:
     from lock_manager.client.ownership.attempts import Attempt
 
+MAX_VISITED_HOLDS = 16  # Above this, a search uses an index instead of visiting each hold.
+
 C = TypeVar("C", bound=CallerClaim)
 H = TypeVar("H")
 
@@ -90,7 +92,7 @@ T = TypeVar("T", bound=AnyHold)
 
 
 def select_owned(candidates: dict[T, bool], caller: Caller) -> list[T]:
-    """Return the caller's holds, oldest first. Each candidate has whether it is in the context."""
+    """Return the caller's holds, oldest first. See `nesting.Candidates` for the values."""
     holds = [
         hold
         for hold, is_in_context in candidates.items()

@@ -9,14 +9,13 @@ from typing import Any, cast
 from lock_manager.client.claims import CallerClaim
 from lock_manager.client.errors import InvalidArgument, LockHeld, NestedLock
 from lock_manager.client.ownership import contexts
-from lock_manager.client.ownership.holds import AnyHold, select_owned
+from lock_manager.client.ownership.holds import MAX_VISITED_HOLDS, AnyHold, select_owned
 from lock_manager.client.ownership.owners import Caller
 from lock_manager.client.ownership.selection import select_any
 from lock_manager.client.protocol import MAX_LISTED_LOCKS, Holding
 from lock_manager.client.specs import LockSpec
 
 MAX_REMEMBERED_WARNINGS = 1000
-MAX_VISITED_HOLDS = 16
 
 log = logging.getLogger(__name__)
 

@@ -19,11 +19,9 @@ from typing import Generic, cast
 from lock_manager.client.errors import AmbiguousHold, not_held
 from lock_manager.client.ownership import contexts
 from lock_manager.client.ownership.former_holders import FormerHolders
-from lock_manager.client.ownership.holds import T, select_owned
+from lock_manager.client.ownership.holds import MAX_VISITED_HOLDS, T, select_owned
 from lock_manager.client.ownership.owners import Caller, Owner
 from lock_manager.client.ownership.statements import Statement
-
-MAX_SCANNED_HOLDS = 16  # Above this, the client's index is faster than visiting each hold.
 
 
 class LockHolds(Generic[T]):
@@ -179,7 +177,7 @@ class LockHolds(Generic[T]):
     def _candidates(self, caller: Caller) -> dict[T, bool]:
         """Return the holds that may concern a caller, and whether each is in its context."""
         holds = self._all
-        if len(holds) > MAX_SCANNED_HOLDS:
+        if len(holds) > MAX_VISITED_HOLDS:
             candidates = cast("dict[T, bool]", self._client_holds.candidates(caller))
             return {hold: candidates[hold] for hold in candidates if hold in holds}
         return {hold: contexts.contains(hold) for hold in list(holds)}
