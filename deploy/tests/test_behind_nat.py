@@ -12,8 +12,8 @@ from playwright.async_api import expect
 
 from deploy.tests import client_tour
 from lock_manager.client.cluster import Cluster
-from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from lock_manager.vendor.nodekit.client.settings import Settings
+from lock_manager.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from testkit.cluster import until, unverified_tls_context
 from testkit.cluster.proxy import LinkProxy
 from testkit.fixtures.services import LAYOUTS, TOKEN

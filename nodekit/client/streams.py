@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from .monitor import NodeMonitor
 from .nodes import Health
-from .transport import TICK_S, Exchange, Transport
+from .transport.transport import TICK_S, Exchange, Transport
 
 QUIET_S = 1.2  # Nodes send a keepalive every second, so a longer pause triggers a probe.
 # A stream that is quiet for this long is broken even if its node responds to probes.

@@ -19,7 +19,7 @@ from typing import Any, Self
 
 import pytest
 
-from nodekit.client.blocking import (
+from nodekit.client.runtime.blocking import (
     Blocking,
     enter_blocking,
     identity,
@@ -256,7 +256,7 @@ def test_background_thread_is_daemon(client: BlockingClient) -> None:
 def test_exit_with_open_client_prints_nothing() -> None:
     program = """
 import asyncio, contextlib
-from nodekit.client.blocking import Blocking
+from nodekit.client.runtime.blocking import Blocking
 
 @contextlib.asynccontextmanager
 async def serving():

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from nodekit.client import group as group_module
-from nodekit.client import multiplexed, node_pool
-from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety
 from nodekit.client.settings import Settings
+from nodekit.client.transport import multiplexed, node_pool
+from nodekit.client.transport.asyncio_transport import AsyncioTransport
 from nodekit.formats.multiplexing import MAX_REQUEST_BYTES
 from nodekit.http.application import Api
 from nodekit.http.routes import Route

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from nodekit.client import node_pool
-from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.errors import UnavailableError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Lane, Request, Safety
 from nodekit.client.settings import Settings
+from nodekit.client.transport import node_pool
+from nodekit.client.transport.asyncio_transport import AsyncioTransport
 from nodekit.formats.multiplexing import MAX_REQUEST_BYTES
 from nodekit.http.application import Api
 from nodekit.http.multiplexed import MultiplexedConnection

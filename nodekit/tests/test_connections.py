@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodekit.client import dns
+from nodekit.client.transport import dns
 from nodekit.config.cluster_secret import ClusterSecret
 from nodekit.config.settings import TlsFiles
 from nodekit.config.tls import TlsContexts

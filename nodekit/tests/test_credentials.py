@@ -12,7 +12,7 @@ from nodekit.client.credentials import BearerToken, CaFile, follow_token_file
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.settings import read_settings
-from nodekit.client.socket_transport import SocketTransport, run_inline
+from nodekit.client.transport.socket_transport import SocketTransport, run_inline
 from nodekit.tests.test_tls import make_certificate, save_pem
 from nodekit.tests.test_transports import RESPONSE, WRITE, scripted
 

@@ -10,13 +10,13 @@ from random import Random
 import pytest
 from aiohttp import web
 
-from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.credentials import BearerToken
 from nodekit.client.errors import UnavailableError, WaitElapsedError, WrongServiceError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety
 from nodekit.client.settings import Settings
+from nodekit.client.transport.asyncio_transport import AsyncioTransport
 from testkit.sim.streams import run_streaming
 from testkit.sim.virtual_loop import current_process
 

@@ -16,7 +16,7 @@ from nodekit.client.messages import Request, Response, Safety
 from nodekit.client.nodes import Health
 from nodekit.client.review import Retry, WrongService
 from nodekit.client.settings import Settings
-from nodekit.client.transport import TICK_S, Exchange
+from nodekit.client.transport.transport import TICK_S, Exchange
 
 UNSENT = ("refused", "connecting", "queued")
 WITHOUT_EFFECT = ("busy", "redirect", "foreign", "token")

@@ -32,7 +32,7 @@ def test_busy_loop_serves_the_last_exit_handler_and_does_not_crash(library):
     source = """
 import asyncio, atexit
 atexit.register(lambda: print(blocking.run(asyncio.sleep(0.01, "served"))))
-from nodekit.client import blocking
+from nodekit.client.runtime import blocking
 
 async def wake_often():
     while True:
@@ -47,7 +47,7 @@ pending = blocking.submit(wake_often())
 def test_no_greenlet_runs_after_the_last_exit_handler(library):
     source = f"""
 import atexit, {library}
-from nodekit.client.background import native_sleep, shared_loop
+from nodekit.client.runtime.background import native_sleep, shared_loop
 
 # On Python 3.15, gevent's `spawn` can crash if it is called without a Python frame.
 atexit.register(lambda: {library}.spawn(print, "resumed"))
@@ -60,7 +60,7 @@ def test_new_thread_imports_nothing_for_its_gevent_hub():
     """Two threads that import gevent's event loop at the same time can deadlock."""
     source = """
 import sys, time
-from nodekit.client.background import native_sleep, start_native_thread
+from nodekit.client.runtime.background import native_sleep, start_native_thread
 
 def use_hub():
     before = set(sys.modules)
@@ -80,8 +80,8 @@ print(len(results[0]))
 def test_dns_lookups_share_no_lock_with_the_application(library):
     source = """
 import asyncio, socket, sys, threading, time
-from nodekit.client import blocking
-from nodekit.client.connecting import open_connection
+from nodekit.client.runtime import blocking
+from nodekit.client.transport.connecting import open_connection
 from nodekit.client.settings import Settings
 
 async def connect_repeatedly(node):
@@ -107,7 +107,7 @@ def test_result_of_a_thread_pool_wakes_the_idle_loop(library):
     source = """
 import asyncio, time
 from concurrent.futures import ThreadPoolExecutor
-from nodekit.client import blocking
+from nodekit.client.runtime import blocking
 
 def work():
     time.sleep(0.05)  # The loop has no timer, so it now waits only for its sockets.

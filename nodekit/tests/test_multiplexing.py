@@ -14,12 +14,12 @@ import pytest
 from aiohttp import web
 
 from nodekit.client import nodes
-from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety, encode_headers
-from nodekit.client.multiplexer import MULTIPLEX_AFTER_REQUESTS
 from nodekit.client.settings import read_settings
+from nodekit.client.transport.asyncio_transport import AsyncioTransport
+from nodekit.client.transport.multiplexer import MULTIPLEX_AFTER_REQUESTS
 from nodekit.formats.multiplexing import (
     DECLINED,
     MAX_REQUEST_BYTES,

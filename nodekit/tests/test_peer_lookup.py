@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import pytest
 
-from nodekit.client import dns
+from nodekit.client.transport import dns
 from nodekit.observability.logs import RateLimitedLogger
 from nodekit.peers import resolver
 from nodekit.peers.dialing import open_stream

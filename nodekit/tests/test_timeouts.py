@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from nodekit.client.timeouts import Timeouts
+from nodekit.client.runtime.timeouts import Timeouts
 from testkit.sim.streams import StreamLoop
 
 

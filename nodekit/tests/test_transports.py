@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from nodekit.client import nodes
-from nodekit.client.asyncio_transport import AsyncioTransport
 from nodekit.client.errors import (
     MisconfiguredError,
     UnavailableError,
@@ -26,8 +25,9 @@ from nodekit.client.failover import Limits, machine
 from nodekit.client.group import NodeGroup
 from nodekit.client.messages import Request, Safety, build_target, encode_headers
 from nodekit.client.settings import read_settings
-from nodekit.client.socket_transport import SocketTransport, run_inline
-from nodekit.client.transport import IDLE_TIMEOUT_S
+from nodekit.client.transport.asyncio_transport import AsyncioTransport
+from nodekit.client.transport.socket_transport import SocketTransport, run_inline
+from nodekit.client.transport.transport import IDLE_TIMEOUT_S
 from nodekit.tests.test_tls import make_certificate, save_pem
 
 BODY = b'{"status":"acquired"}'

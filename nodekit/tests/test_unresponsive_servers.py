@@ -11,14 +11,15 @@ import time
 
 import pytest
 
-from nodekit.client import admin_client, dns
-from nodekit.client.asyncio_transport import AsyncioTransport
+from nodekit.client import admin_client
 from nodekit.client.errors import MisconfiguredError, UnavailableError
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
 from nodekit.client.nodes import MIN_LATE_S
 from nodekit.client.settings import read_settings
-from nodekit.client.socket_transport import SocketTransport, run_inline
+from nodekit.client.transport import dns
+from nodekit.client.transport.asyncio_transport import AsyncioTransport
+from nodekit.client.transport.socket_transport import SocketTransport, run_inline
 from nodekit.tests.test_tls import make_certificate, save_pem
 from nodekit.tests.test_transports import RESPONSE, WRITE, scripted, tolerate_stalls
 

@@ -40,9 +40,9 @@ from message_queue.client import (
 )
 from message_queue.client.leases import install_sigterm_handler
 from message_queue.client.message import delivery_of
-from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.background import Pending, shared_loop
-from message_queue.vendor.nodekit.client.blocking import (
+from message_queue.vendor.nodekit.client.runtime import forking
+from message_queue.vendor.nodekit.client.runtime.background import Pending, shared_loop
+from message_queue.vendor.nodekit.client.runtime.blocking import (
     Blocking,
     Wrapped,
     signature_of,

@@ -21,18 +21,18 @@ from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
 from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
-from message_queue.node import bootstrap
 from message_queue.node.declarations import Declarations, DeclaringService
-from message_queue.node.directory import NodeDirectory
-from message_queue.node.memory_budget import retain_freed_memory
+from message_queue.node.lifecycle.directory import NodeDirectory
+from message_queue.node.lifecycle.repair import RepairSupervisor
+from message_queue.node.lifecycle.startup import Startup
 from message_queue.node.node import AnyMessage, QueueNode
-from message_queue.node.repair import RepairSupervisor
-from message_queue.node.startup import Startup
+from message_queue.node.partition.memory_budget import retain_freed_memory
+from message_queue.node.ring import bootstrap
 from message_queue.sqs.dispatch import Dispatcher
 from message_queue.sqs.http_api import SqsApi, StartingApi
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.disk_space import free_space_for_startup
-from message_queue.storage.metadata_repair import repair_metadata
+from message_queue.storage.integrity.metadata_repair import repair_metadata
 from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
 from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError

@@ -36,15 +36,18 @@ from secure_store.client import (
     WrongService,
 )
 from secure_store.client.trust import Trust
-from secure_store.vendor.nodekit.client.blocking import (
+from secure_store.vendor.nodekit.client.runtime.blocking import (
     Wrapped,
     iterate_inline,
     signature_of,
     wrap_inline,
     wrap_inline_iterator,
 )
-from secure_store.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
-from secure_store.vendor.nodekit.client.transport import Transport
+from secure_store.vendor.nodekit.client.transport.socket_transport import (
+    SocketTransport,
+    run_inline,
+)
+from secure_store.vendor.nodekit.client.transport.transport import Transport
 
 __all__ = [
     "Adopted",

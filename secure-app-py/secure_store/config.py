@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from secure_store.core.messages import Mode, Role
+from secure_store.core.replication.messages import Mode, Role
 from secure_store.vendor.nodekit.config import addresses, settings
 from secure_store.vendor.nodekit.config.address_settings import (
     addr_setting,

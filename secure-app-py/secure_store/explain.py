@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, PutToken, PutValue
-from secure_store.core.messages import Ack, Message, Records
-from secure_store.core.policy import Effect, PolicySet, Verb, find_deciding_rule
-from secure_store.core.tokens import Principal, role_names
+from secure_store.core.access.policy import Effect, PolicySet, Verb, find_deciding_rule
+from secure_store.core.access.tokens import Principal, role_names
+from secure_store.core.data.changes import (
+    Change,
+    Destroy,
+    MarkDeleted,
+    PutPolicy,
+    PutToken,
+    PutValue,
+)
+from secure_store.core.replication.messages import Ack, Message, Records
 
 
 def describe_denial(

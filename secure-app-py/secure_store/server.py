@@ -16,46 +16,47 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from secure_store.api import access
-from secure_store.api.app import SecureApi
-from secure_store.api.demo_tokens import demo_tokens_route
-from secure_store.api.openapi import Route
+from secure_store.api.credentials.demo_tokens import demo_tokens_route
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.app import SecureApi
+from secure_store.api.reference.openapi import Route
 from secure_store.api.service import Availability
 from secure_store.background import start_critical, start_restarting
 from secure_store.config import Config, ConfigError, command_line, parse
-from secure_store.core import machine
-from secure_store.core.changes import Genesis, encode_changes
-from secure_store.core.cluster_clock import ConservativeClock
-from secure_store.core.effects import Effects, Standing
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.pair import PairState
-from secure_store.core.records import Record
+from secure_store.core.data.changes import Genesis, encode_changes
+from secure_store.core.data.cluster_clock import ConservativeClock
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.replication import machine
+from secure_store.core.replication.effects import Effects, Standing
+from secure_store.core.replication.pair import PairState
+from secure_store.core.replication.records import Record
 from secure_store.metrics import Metrics
-from secure_store.node import lost_files, status
+from secure_store.node import status
 from secure_store.node.audit_checkpoints import derive_log_id
-from secure_store.node.directory import Directory
 from secure_store.node.engine import monotonic_ms, wall_ms
+from secure_store.node.lifecycle import lost_files
+from secure_store.node.lifecycle.directory import Directory
+from secure_store.node.lifecycle.startup import Startup, check_files
 from secure_store.node.node import StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
-from secure_store.node.startup import Startup, check_files
-from secure_store.storage import commit_marker
 from secure_store.storage.access_digests import AccessDigests
-from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
 from secure_store.storage.data_dir import Identity, is_copy, mark_original, open_data_dir
-from secure_store.storage.database import Database
-from secure_store.storage.disk_reserve import explaining_full_disk
+from secure_store.storage.database.database import Database
+from secure_store.storage.database.disk_reserve import explaining_full_disk
+from secure_store.storage.integrity import commit_marker
+from secure_store.storage.integrity.rollback import detect_rollback
+from secure_store.storage.integrity.scan import scan_database
 from secure_store.storage.keyring import (
     Keyring,
     make_master_key,
     open_keyring,
     read_master_key,
 )
-from secure_store.storage.rollback import detect_rollback
-from secure_store.storage.scan import scan_database
 from secure_store.storage.static_access import DEMO_TOKENS, AccessFiles
-from secure_store.storage.writer import Writer
+from secure_store.storage.writer.writer import Writer
 from secure_store.transport.inquiries import create_inquiries, inquire_periodically
 from secure_store.transport.link import PEER_PATH, ReplicationLinks
 from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener

@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 from mesi_cache.blocking.memoized import Memoized, ResultSource
 from mesi_cache.operations import CacheOperations
-from mesi_cache.vendor.nodekit.client.socket_transport import run_inline
+from mesi_cache.vendor.nodekit.client.transport.socket_transport import run_inline
 
 P = ParamSpec("P")
 T = TypeVar("T")

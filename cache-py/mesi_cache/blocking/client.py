@@ -14,11 +14,11 @@ from mesi_cache.memoize import circuit_breaker
 from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.operations import CacheOperations
 from mesi_cache.validation import check_key
-from mesi_cache.vendor.nodekit.client.blocking import Blocking, signature_of
 from mesi_cache.vendor.nodekit.client.messages import Safety
+from mesi_cache.vendor.nodekit.client.runtime.blocking import Blocking, signature_of
 from mesi_cache.vendor.nodekit.client.settings import SharedUrls
-from mesi_cache.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
-from mesi_cache.vendor.nodekit.client.transport import Transport
+from mesi_cache.vendor.nodekit.client.transport.socket_transport import SocketTransport, run_inline
+from mesi_cache.vendor.nodekit.client.transport.transport import Transport
 
 
 class _SocketClient(client.CacheClient):

@@ -22,8 +22,13 @@ from mesi_cache.memoize.computations import consume_exception
 from mesi_cache.operations import CacheOperations
 from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.validation import check_key
-from mesi_cache.vendor.nodekit.client import forking
-from mesi_cache.vendor.nodekit.client.blocking import Blocking, run, signature_of, wrap_method
+from mesi_cache.vendor.nodekit.client.runtime import forking
+from mesi_cache.vendor.nodekit.client.runtime.blocking import (
+    Blocking,
+    run,
+    signature_of,
+    wrap_method,
+)
 
 log = logging.getLogger(__name__)
 

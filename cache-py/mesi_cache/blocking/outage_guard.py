@@ -23,8 +23,8 @@ from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.client.process_exit import can_run_background_thread
 from mesi_cache.errors import CacheError, CacheUnavailable, NotRunning, VersionMismatch
 from mesi_cache.operations import MAX_VERSION, CacheOperations
-from mesi_cache.vendor.nodekit.client import forking
-from mesi_cache.vendor.nodekit.client.socket_transport import run_inline
+from mesi_cache.vendor.nodekit.client.runtime import forking
+from mesi_cache.vendor.nodekit.client.transport.socket_transport import run_inline
 
 log = logging.getLogger(__name__)
 

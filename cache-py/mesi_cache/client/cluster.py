@@ -27,7 +27,7 @@ from mesi_cache.vendor.nodekit.client.group import NodeGroup
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.nodes import Health
 from mesi_cache.vendor.nodekit.client.settings import Settings
-from mesi_cache.vendor.nodekit.client.transport import Transport
+from mesi_cache.vendor.nodekit.client.transport.transport import Transport
 
 MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.

@@ -31,12 +31,12 @@ from mesi_cache.operations import (
 from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.validation import Duration, check_key
 from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_timeout
-from mesi_cache.vendor.nodekit.client.async_only import AsyncOnly
-from mesi_cache.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety
+from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from mesi_cache.vendor.nodekit.client.settings import read_settings
-from mesi_cache.vendor.nodekit.client.transport import Transport
+from mesi_cache.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
+from mesi_cache.vendor.nodekit.client.transport.transport import Transport
 
 DEFAULT_TIMEOUT_S = 5.0
 MISS_AFTER_S = 1.0  # With `miss_on_outage`, a read that takes this long is a miss.

@@ -22,8 +22,8 @@ from mesi_cache.client.routing import HomeRouter
 from mesi_cache.clock import now_ms
 from mesi_cache.core.near.borrower import Borrower
 from mesi_cache.core.step import Found
-from mesi_cache.vendor.nodekit.client import forking
-from mesi_cache.vendor.nodekit.client.background import BackgroundLoop, Waiter, shared_loop
+from mesi_cache.vendor.nodekit.client.runtime import forking
+from mesi_cache.vendor.nodekit.client.runtime.background import BackgroundLoop, Waiter, shared_loop
 
 log = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from mesi_cache.core.near.messages import (
     Revoke,
     ToBorrower,
 )
-from mesi_cache.vendor.nodekit.client.connecting import open_connection
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety, build_target, encode_headers
 from mesi_cache.vendor.nodekit.client.nodes import Node
+from mesi_cache.vendor.nodekit.client.transport.connecting import open_connection
 from mesi_cache.vendor.nodekit.peers.frames import OutgoingStream
 
 CONNECT_TIMEOUT_S = 3.0

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from mesi_cache.vendor.nodekit.client import forking
+from mesi_cache.vendor.nodekit.client.runtime import forking
 
 UVICORN_POLL_INTERVAL_S = 0.05
 

@@ -11,7 +11,7 @@ from mesi_cache.client.near_cache import NearCache
 from mesi_cache.client.protocol import Row, encode_json, read_request, to_read_response
 from mesi_cache.core.step import Found
 from mesi_cache.operations import ReadResponse
-from mesi_cache.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from mesi_cache.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 
 # A hit needs no waiting. A task that polls a key would thus block its event loop forever, unless
 # it is suspended after this many reads.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from collections import deque
 
-from mesi_cache.vendor.nodekit.client import forking
+from mesi_cache.vendor.nodekit.client.runtime import forking
 
 MAX_IDLE_SESSIONS = 1_024
 

@@ -36,8 +36,8 @@ from mesi_cache.memoize import Cache, Memoizer, Shared
 from mesi_cache.operations import found_or_raise
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import check_key
-from mesi_cache.vendor.nodekit.client.async_only import AsyncOnly
-from mesi_cache.vendor.nodekit.client.forking import check as check_fork
+from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly
+from mesi_cache.vendor.nodekit.client.runtime.forking import check as check_fork
 
 HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
 

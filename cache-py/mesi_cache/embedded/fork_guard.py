@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.vendor.nodekit.client import forking
+from mesi_cache.vendor.nodekit.client.runtime import forking
 
 POLL_INTERVAL_S = 0.002
 MAX_FORK_DELAY_S = 30.0

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.
 from typing import Any, Protocol, TypeVar
 
-from mesi_cache.vendor.nodekit.client import forking
+from mesi_cache.vendor.nodekit.client.runtime import forking
 
 CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
 

@@ -25,7 +25,7 @@ from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, SlotInUseError
-from mesi_cache.vendor.nodekit.client import forking
+from mesi_cache.vendor.nodekit.client.runtime import forking
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from mesi_cache.errors import CacheUnavailable, NotRunning, ValueTooLarge
 from mesi_cache.node import NodeDriver
 from mesi_cache.operations import CacheOperations, ReadResponse, WriteResponse
 from mesi_cache.serializers import LocalValueCodec, Serializer
-from mesi_cache.vendor.nodekit.client.blocking import run
+from mesi_cache.vendor.nodekit.client.runtime.blocking import run
 
 CLEAR_RETRY_S = 0.1
 CLEAR_TIMEOUT_S = 4.0  # How long `clear` waits for a member that is starting or failing over.

@@ -183,7 +183,7 @@ def test_forked_child_serves_no_hits(workers: Workers, tmp_path: Path) -> None:
 FORK_IN_C = """
 import ctypes, os, signal, sys, threading, time
 from mesi_cache.blocking import CacheNode
-from mesi_cache.vendor.nodekit.client.background import shared_loop
+from mesi_cache.vendor.nodekit.client.runtime.background import shared_loop
 
 def is_another_thread_running():
     threads = set(os.listdir("/proc/self/task")) - {str(os.getpid())}

@@ -8,8 +8,8 @@ import threading
 
 from shop import PREFIX, locks, queue, visit
 
-import lock_manager.vendor.nodekit.client.background as lock_background
-import message_queue.vendor.nodekit.client.background as queue_background
+import lock_manager.vendor.nodekit.client.runtime.background as lock_background
+import message_queue.vendor.nodekit.client.runtime.background as queue_background
 
 
 def block_thread(background):

@@ -44,10 +44,10 @@ from lock_manager.client.blocking_session import BlockingSession
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.ownership import Caller, calling_frame
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
-from lock_manager.vendor.nodekit.client import forking
-from lock_manager.vendor.nodekit.client.blocking import Blocking, iterate_inline
+from lock_manager.vendor.nodekit.client.runtime import forking
+from lock_manager.vendor.nodekit.client.runtime.blocking import Blocking, iterate_inline
 from lock_manager.vendor.nodekit.client.settings import SharedUrls
-from lock_manager.vendor.nodekit.client.socket_transport import run_inline
+from lock_manager.vendor.nodekit.client.transport.socket_transport import run_inline
 
 __all__ = [
     "AmbiguousHold",

@@ -21,7 +21,7 @@ from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import address_warnings
 from lock_manager.node.admission import request_position
-from lock_manager.node.directory import NodeDirectory
+from lock_manager.node.lifecycle.directory import NodeDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.node.reporting import RETAINED_EVENTS
 from lock_manager.storage import Store, StoreError, startup

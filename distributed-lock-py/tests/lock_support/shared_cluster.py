@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from lock_manager.vendor.nodekit.client import admin_client, blocking
+from lock_manager.vendor.nodekit.client import admin_client
+from lock_manager.vendor.nodekit.client.runtime import blocking
 from lock_support.cluster import ELECTION_TIMEOUT_MS
 from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS

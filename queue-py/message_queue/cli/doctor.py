@@ -15,6 +15,6 @@ from message_queue.vendor.nodekit.lifecycle.doctor import data_dir_option, docto
 def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
     """Inspect a stopped node's data directory, and name the next step."""
     # The other subcommands start faster without the node's modules.
-    from message_queue.node.doctor import run
+    from message_queue.node.lifecycle.doctor import run
 
     sys.exit(run(data_dir, prepare=prepare, accept_data_loss=accept_data_loss))

@@ -32,12 +32,12 @@ from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.flushing import FlushScheduler
 from message_queue.client.items import PendingRequest, Reply, StaleItem
 from message_queue.client.link import MAX_FRAME_BYTES, Link
-from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.nodes import Health
+from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.settings import Settings
+from message_queue.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 log = logging.getLogger(__name__)

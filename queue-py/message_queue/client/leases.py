@@ -31,9 +31,13 @@ from typing import Any, Protocol
 from message_queue.client.connection import StreamConnection
 from message_queue.client.errors import QueueError
 from message_queue.clock import monotonic_ms
-from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.background import Pending, native_sleep, shared_loop
-from message_queue.vendor.nodekit.client.blocking import set_result_if_pending
+from message_queue.vendor.nodekit.client.runtime import forking
+from message_queue.vendor.nodekit.client.runtime.background import (
+    Pending,
+    native_sleep,
+    shared_loop,
+)
+from message_queue.vendor.nodekit.client.runtime.blocking import set_result_if_pending
 from message_queue.vendor.nodekit.client.settings import Settings
 
 log = logging.getLogger(__name__)

@@ -33,10 +33,10 @@ from message_queue.client.items import (
     Reply,
     decode_frame,
 )
-from message_queue.vendor.nodekit.client import forking
-from message_queue.vendor.nodekit.client.connecting import open_connection
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Node
+from message_queue.vendor.nodekit.client.runtime import forking
+from message_queue.vendor.nodekit.client.transport.connecting import open_connection
 
 log = logging.getLogger(__name__)
 

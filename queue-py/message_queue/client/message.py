@@ -14,7 +14,7 @@ from message_queue.client import tracing
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
-from message_queue.vendor.nodekit.client.async_only import AsyncOnly
+from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
 
 log = logging.getLogger(__name__)

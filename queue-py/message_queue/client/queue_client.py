@@ -29,11 +29,11 @@ from message_queue.vendor.nodekit.client.arguments import (
     merge_milliseconds,
     read_timeout,
 )
-from message_queue.vendor.nodekit.client.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.client.errors import NodeError
 from message_queue.vendor.nodekit.client.failover import limits_for
 from message_queue.vendor.nodekit.client.messages import Request, Safety
+from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.settings import read_settings
 from message_queue.vendor.nodekit.formats.json_codec import encode
 

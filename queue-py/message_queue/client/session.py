@@ -17,7 +17,7 @@ from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer, LeaseKeeper
 from message_queue.core.placement.ring import partition_of
-from message_queue.vendor.nodekit.client import forking
+from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.settings import Settings
 
 log = logging.getLogger("message_queue.client")

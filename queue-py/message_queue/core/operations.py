@@ -220,7 +220,7 @@ class ListQueues(Struct, frozen=True, array_like=True, tag=11):
     """An operation that lists the queues of all partitions that the receiving node leads."""
 
     partition: PartitionId
-    """A partition that the node must lead. See `node/listing.py`."""
+    """A partition that the node must lead. See `node/routing/listing.py`."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):

@@ -57,31 +57,35 @@ from message_queue.core.replication import (
 )
 from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.metrics import Metrics
-from message_queue.node.batching import Proposer
-from message_queue.node.bootstrap import RingAssignment
-from message_queue.node.disk_monitor import DiskMonitor
 from message_queue.node.events import EventReporter
 from message_queue.node.explain import ReplicationExplainer
-from message_queue.node.forwarding import ForwardHandler
 from message_queue.node.halting import HaltingReplicator
-from message_queue.node.lease_sharing import LeaseSharing
-from message_queue.node.listing import list_share
-from message_queue.node.membership import ClusterMembership
-from message_queue.node.memory_budget import MemoryBudget
-from message_queue.node.partition_leader import PartitionLeader, reply_when_done
-from message_queue.node.peer_reads import PeerReader
-from message_queue.node.peer_table import PeerTable
-from message_queue.node.publishing import MatchScheduler
-from message_queue.node.recovery import build_replication_config, report_recovery, withdraw_copy
-from message_queue.node.routing import Router
-from message_queue.node.spare_buffer import SpareBuffer
-from message_queue.node.sync_gathering import SyncGatherer
-from message_queue.node.takeover import Takeover, choose_tag
-from message_queue.node.tick_schedule import IDLE_TICK_MS, TickSchedule
+from message_queue.node.lifecycle.disk_monitor import DiskMonitor
+from message_queue.node.lifecycle.recovery import (
+    build_replication_config,
+    report_recovery,
+    withdraw_copy,
+)
+from message_queue.node.pacing.spare_buffer import SpareBuffer
+from message_queue.node.pacing.sync_gathering import SyncGatherer
+from message_queue.node.pacing.tick_schedule import IDLE_TICK_MS, TickSchedule
+from message_queue.node.partition.batching import Proposer
+from message_queue.node.partition.lease_sharing import LeaseSharing
+from message_queue.node.partition.memory_budget import MemoryBudget
+from message_queue.node.partition.partition_leader import PartitionLeader, reply_when_done
+from message_queue.node.partition.peer_reads import PeerReader
+from message_queue.node.partition.takeover import Takeover, choose_tag
+from message_queue.node.ring.bootstrap import RingAssignment
+from message_queue.node.ring.membership import ClusterMembership
+from message_queue.node.routing.forwarding import ForwardHandler
+from message_queue.node.routing.listing import list_share
+from message_queue.node.routing.peer_table import PeerTable
+from message_queue.node.routing.routing import Router
+from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.step_scheduler import StepScheduler
-from message_queue.storage import anchors
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.disk_space import WriteBlockReason
+from message_queue.storage.integrity import anchors
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import RecoveryResult
 from message_queue.storage.store import Store

@@ -32,8 +32,8 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
-from message_queue.node.listing import collect
 from message_queue.node.node import QueueNode
+from message_queue.node.routing.listing import collect
 from message_queue.step_scheduler import iter_chunks
 from message_queue.vendor.nodekit.lifecycle.facts import State
 

@@ -50,7 +50,7 @@ from msgspec import Struct
 from message_queue.storage import segments
 from message_queue.storage.disk_space import RESERVE_BYTES, DiskSpace, WriteBlockReason
 from message_queue.storage.extent import ExtentRecorder
-from message_queue.storage.quarantine import move_to_quarantine
+from message_queue.storage.integrity.quarantine import move_to_quarantine
 from message_queue.storage.segments import (
     HEADER,
     SegmentEnd,

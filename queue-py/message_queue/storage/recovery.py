@@ -44,7 +44,7 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import extent, legacy, segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
-from message_queue.storage.quarantine import move_to_quarantine
+from message_queue.storage.integrity.quarantine import move_to_quarantine
 from message_queue.storage.records import (
     Moved,
     UnreadableRecordError,

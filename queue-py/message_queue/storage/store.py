@@ -41,6 +41,7 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import Location, PartitionIndexView
+from message_queue.storage.integrity.scan import scan_periodically
 from message_queue.storage.log import Fsync, SegmentLog, WrittenRecord
 from message_queue.storage.records import (
     Moved,
@@ -52,7 +53,6 @@ from message_queue.storage.records import (
     stored_runs,
 )
 from message_queue.storage.recovery import RecoveryResult, prepare_log, recover
-from message_queue.storage.scan import scan_periodically
 from message_queue.storage.segments import log_position, segment_of, span_of
 from message_queue.vendor.nodekit.invariants import InvariantViolation
 from message_queue.vendor.nodekit.system.files import create_directory

@@ -19,7 +19,7 @@ SMALL_MEMORY_SCRIPT = f"""
 import sys
 sys.path.insert(0, {str(MAIN.parent)!r})
 from message_queue import server
-from message_queue.node import memory_budget
+from message_queue.node.partition import memory_budget
 memory_budget.MIN_METADATA_BYTES = 1 << 20  # Filling the default 256 MiB would take too long.
 sys.exit(server.main(sys.argv[1:]))
 """

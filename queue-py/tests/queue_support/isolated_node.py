@@ -8,9 +8,9 @@ from pathlib import Path
 
 from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
-from message_queue.node.bootstrap import identity, initial_assignment
-from message_queue.node.directory import NodeDirectory
+from message_queue.node.lifecycle.directory import NodeDirectory
 from message_queue.node.node import QueueNode
+from message_queue.node.ring.bootstrap import identity, initial_assignment
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection

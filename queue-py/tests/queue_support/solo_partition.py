@@ -50,9 +50,9 @@ from message_queue.core.replication import (
 )
 from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
-from message_queue.node.memory_budget import MemoryBudget
-from message_queue.node.partition_leader import PartitionLeader
-from message_queue.node.publishing import MatchScheduler
+from message_queue.node.partition.memory_budget import MemoryBudget
+from message_queue.node.partition.partition_leader import PartitionLeader
+from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.storage.log import Fsync
 from message_queue.storage.store import Store
 from testkit.cluster import waiting

@@ -12,7 +12,7 @@ import pytest
 from message_queue.cli.backup_pages import PageMerger
 from message_queue.core.backup_records import BackupPage, MessageRecord
 from message_queue.core.placement.ring import partition_of
-from message_queue.node.body_reader import BodyReader
+from message_queue.node.partition.body_reader import BodyReader
 from queue_support.sim.client_world import World, simulate
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

@@ -28,7 +28,7 @@ from message_queue.client import (
     Unavailable,
     dialer,
 )
-from message_queue.vendor.nodekit.client import forking
+from message_queue.vendor.nodekit.client.runtime import forking
 from queue_support.sim.client_workload import ClientWorkload
 from queue_support.sim.client_world import Program, World, simulate
 from testkit.cluster.waiting import TIMEOUT_SCALE

@@ -21,7 +21,8 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.topic_filter import body_filter
-from message_queue.node import node, publishing
+from message_queue.node import node
+from message_queue.node.topics import publishing
 from queue_support.sim.client_world import World, simulate
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 

@@ -15,7 +15,7 @@ import pytest
 
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.placement.ring import partition_of
-from message_queue.storage import scan
+from message_queue.storage.integrity import scan
 from message_queue.storage.segments import HEADER
 from queue_support.sim.servers import Server, ServerCluster, simulate
 from testkit.damage import Damage, apply_damage, sample_matrix

@@ -18,7 +18,7 @@ from message_queue.core.operations import (
     ShowTopic,
     Subscribe,
 )
-from message_queue.node.memory_budget import CEILING_FACTOR, MemoryBudget
+from message_queue.node.partition.memory_budget import CEILING_FACTOR, MemoryBudget
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

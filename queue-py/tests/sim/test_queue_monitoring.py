@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from message_queue.node.partition_leader import PartitionLeader
+from message_queue.node.partition.partition_leader import PartitionLeader
 from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim

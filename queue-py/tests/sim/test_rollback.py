@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.operations import Consume
-from message_queue.storage import anchors
+from message_queue.storage.integrity import anchors
 from message_queue.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE
 from queue_support.sim.full_node import Machine
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script

@@ -6,10 +6,10 @@ import asyncio
 
 import msgspec
 
-from secure_store.api import access
-from secure_store.api.operations import write
-from secure_store.api.request import RequestContext, Response, json_response
-from secure_store.api.responses import PolicyPut
+from secure_store.api.keys.operations import write
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response, json_response
+from secure_store.api.reference.responses import PolicyPut
 from secure_store.api.schemas import (
     AuditQuery,
     CheckQuery,
@@ -22,9 +22,7 @@ from secure_store.api.schemas import (
     validate_key,
 )
 from secure_store.api.service import RotationRejectedError
-from secure_store.core.changes import PutPolicy
-from secure_store.core.plan import AddOp, DeletePolicyOp, OperationFailedError
-from secure_store.core.policy import (
+from secure_store.core.access.policy import (
     Effect,
     Rule,
     check_role_name,
@@ -33,6 +31,8 @@ from secure_store.core.policy import (
     find_deciding_rule,
     is_allowed,
 )
+from secure_store.core.data.changes import PutPolicy
+from secure_store.core.data.plan import AddOp, DeletePolicyOp, OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 _policy_decoder = msgspec.json.Decoder(PolicyBody)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from secure_store.core.tokens import Principal
+from secure_store.core.access.tokens import Principal
 from secure_store.vendor.nodekit.http import events
 
 

@@ -6,19 +6,15 @@ from contextlib import nullcontext
 
 from aiohttp import web
 
-from secure_store.api import (
-    access,
-    administration,
-    adoption,
-    approles,
-    operations,
-    responses,
-    tokens,
-    watch_source,
-)
+from secure_store.api import administration
+from secure_store.api.credentials import adoption, approles, tokens
 from secure_store.api.events import Subscriber
-from secure_store.api.openapi import Route, build_document
-from secure_store.api.request import RequestContext, Response, json_response
+from secure_store.api.keys import operations, watch_source
+from secure_store.api.keys.waiting_reads import reauthorize_reads
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response, json_response
+from secure_store.api.reference import responses
+from secure_store.api.reference.openapi import Route, build_document
 from secure_store.api.schemas import (
     AdoptBody,
     AuditQuery,
@@ -42,7 +38,6 @@ from secure_store.api.schemas import (
     WatchQuery,
     read_query,
 )
-from secure_store.api.waiting_reads import reauthorize_reads
 from secure_store.vendor.nodekit.http import health
 from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, DOCS_HEADERS, StaticFiles
 

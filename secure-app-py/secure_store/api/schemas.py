@@ -12,9 +12,9 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from secure_store.api.request import RequestContext
-from secure_store.core.plan import MAX_TXN_OPS
-from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
+from secure_store.api.pipeline.request import RequestContext
+from secure_store.core.access.policy import PolicyError, Rule, Verb, check_key, check_path
+from secure_store.core.data.plan import MAX_TXN_OPS
 from secure_store.vendor.nodekit.formats import encoding, strict_json
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -395,7 +395,7 @@ def read_query(context: RequestContext, struct: type[T]) -> T:
 
 
 def validate(value: T, check: Callable[[T], object], field: str) -> T:
-    """Return `value` if it passes a check from `core.policy`, or raise a 400."""
+    """Return `value` if it passes a check from `core.access.policy`, or raise a 400."""
     try:
         check(value)
     except PolicyError as e:

@@ -17,19 +17,19 @@ import aiohttp
 import msgspec
 
 from secure_store.api.events import EventHub, Subscriber
-from secure_store.api.shared_reads import SharedReads
+from secure_store.api.keys.shared_reads import SharedReads
+from secure_store.api.keys.watch import WatchHub
 from secure_store.api.stored_state import StoredState
-from secure_store.api.watch import WatchHub
-from secure_store.core.changes import Change
-from secure_store.core.effects import PromotionResult
-from secure_store.core.idempotency import ScopeHasher
-from secure_store.core.lease import NO_LEASE
-from secure_store.core.limiter import AuthFailureLimiter
-from secure_store.core.plan import Write, WriteResult
-from secure_store.core.policy import Verb
-from secure_store.core.policy_review import Policies
-from secure_store.core.records import Position
-from secure_store.core.tokens import Principal, RoleSets
+from secure_store.core.access.limiter import AuthFailureLimiter
+from secure_store.core.access.policy import Verb
+from secure_store.core.access.policy_review import Policies
+from secure_store.core.access.tokens import Principal, RoleSets
+from secure_store.core.data.changes import Change
+from secure_store.core.data.idempotency import ScopeHasher
+from secure_store.core.data.plan import Write, WriteResult
+from secure_store.core.replication.effects import PromotionResult
+from secure_store.core.replication.lease import NO_LEASE
+from secure_store.core.replication.records import Position
 from secure_store.metrics import Metrics
 from secure_store.vendor.nodekit.config.nat import Nat
 from secure_store.vendor.nodekit.http.errors import Headers
@@ -254,7 +254,7 @@ class KeyReader(Protocol):
 
 
 class WriteGate(Protocol):
-    """The entry point of client writes. Its methods raise the errors of `core.plan`."""
+    """The entry point of client writes. Its methods raise the errors of `core.data.plan`."""
 
     async def write(self, write: Write) -> WriteResult:
         """Perform a write and wait until it is decided."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from secure_store.core.kv import KeyState
-from secure_store.core.policy import PolicySet
-from secure_store.core.tokens import TokenSet
+from secure_store.core.access.policy import PolicySet
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.data.kv import KeyState
 
 
 class StoredState(Protocol):

@@ -23,11 +23,11 @@ from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Se
 from secure_store.client.trust import ContextCache, Trust, trust_from_environment
 from secure_store.vendor.nodekit.client import arguments
 from secure_store.vendor.nodekit.client.arguments import Duration, Tls, Urls, merge_milliseconds
-from secure_store.vendor.nodekit.client.async_only import AsyncOnly
-from secure_store.vendor.nodekit.client.asyncio_transport import AsyncioTransport
 from secure_store.vendor.nodekit.client.credentials import Token
 from secure_store.vendor.nodekit.client.messages import build_target
-from secure_store.vendor.nodekit.client.transport import Exchange, Transport
+from secure_store.vendor.nodekit.client.runtime.async_only import AsyncOnly
+from secure_store.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
+from secure_store.vendor.nodekit.client.transport.transport import Exchange, Transport
 from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_json
 
 DEFAULT_TIMEOUT_S = 15.0

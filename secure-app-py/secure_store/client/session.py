@@ -31,7 +31,7 @@ from secure_store.vendor.nodekit.client.review import Verdict
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
 from secure_store.vendor.nodekit.client.streams import Event
-from secure_store.vendor.nodekit.client.transport import Transport
+from secure_store.vendor.nodekit.client.transport.transport import Transport
 
 log = logging.getLogger(__name__)
 

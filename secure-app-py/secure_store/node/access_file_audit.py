@@ -10,8 +10,8 @@ import hmac
 
 import msgspec
 
-from secure_store.core.tokens import FILE_PREFIX
-from secure_store.storage.audit_log import AuditLog
+from secure_store.core.access.tokens import FILE_PREFIX
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.static_access import AccessFiles
 

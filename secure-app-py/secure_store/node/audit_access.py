@@ -6,8 +6,8 @@ import asyncio
 import hmac
 
 from secure_store.config import Config
-from secure_store.storage.audit_files import read_entries, search_entries
-from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.audit.audit_files import read_entries, search_entries
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 
 MAX_SEARCHED_ENTRIES = 10_000  # Limit on the audit entries that one search examines.

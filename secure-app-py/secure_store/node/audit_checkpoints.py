@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from secure_store.background import start_restarting
 from secure_store.config import Config, ConfigError, valid_name
 from secure_store.core.audit import Checkpoint
-from secure_store.storage.anchors import AnchorError, AnchorFile
-from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.audit.anchors import AnchorError, AnchorFile
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.transport.link import AuditCheckpoint
 

@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Iterable
 
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.changes import AuditInfo, Change, decode_changes
-from secure_store.core.records import Position, Record
-from secure_store.storage.audit_log import AuditLog
+from secure_store.core.data.changes import AuditInfo, Change, decode_changes
+from secure_store.core.replication.records import Position, Record
+from secure_store.storage.audit.audit_log import AuditLog
 
 # Limits how many entries the node must scan at startup, even after many reads.
 MAX_LINES_AFTER_WATERMARK = 10_000

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hmac
 
-from secure_store.core.idempotency import ScopeHasher
-from secure_store.core.pair import PairState
-from secure_store.core.tokens import Principal, plain_hash, token_hash
+from secure_store.core.access.tokens import Principal, plain_hash, token_hash
+from secure_store.core.data.idempotency import ScopeHasher
+from secure_store.core.replication.pair import PairState
 from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock

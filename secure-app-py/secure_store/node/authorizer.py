@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from secure_store import explain
-from secure_store.core.pair import PairState
-from secure_store.core.policy import PolicySet, Verb
-from secure_store.core.privilege_check import allow_any_key_below, exceeds_permissions
-from secure_store.core.tokens import Principal, RoleSets
+from secure_store.core.access.policy import PolicySet, Verb
+from secure_store.core.access.privilege_check import allow_any_key_below, exceeds_permissions
+from secure_store.core.access.tokens import Principal, RoleSets
+from secure_store.core.replication.pair import PairState
 from secure_store.node.static_roles import StaticRoles
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.observability.explain import Explainer

@@ -15,7 +15,7 @@ import os
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from secure_store.core.policy import MAX_KEY_BYTES
+from secure_store.core.access.policy import MAX_KEY_BYTES
 
 _PREFIX = "~"
 _NONCE_BYTES = 12

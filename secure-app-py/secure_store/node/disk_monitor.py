@@ -1,7 +1,7 @@
 """The node's view of its own disk: slow syncs, free space and damaged data.
 
 On each tick, the monitor passes a `DiskCondition` to the state machine, which decides whether the
-roles change (see `core/step_down.py`). The monitor also starts the repair or the rescue of a
+roles change (see `core/replication/step_down.py`). The monitor also starts the repair or the rescue of a
 running node, and the release of unused space.
 """
 
@@ -13,19 +13,19 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 from secure_store.config import Config, ConfigError, command_line
-from secure_store.core.effects import DiskCondition
-from secure_store.core.messages import DISK_FULL, DISK_SLOW, Mode, Role
-from secure_store.core.pair import Phase
+from secure_store.core.replication.effects import DiskCondition
+from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW, Mode, Role
+from secure_store.core.replication.pair import Phase
 from secure_store.node.engine import TICK_INTERVAL_S, Engine
-from secure_store.node.proof import find_peer, read_facts
+from secure_store.node.lifecycle.proof import find_peer, read_facts
 from secure_store.node.write_gate import WriteGate
-from secure_store.storage.audit_log import AuditLog
-from secure_store.storage.damage import is_damage_error
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.data_dir import mark_original
+from secure_store.storage.integrity.damage import is_damage_error
+from secure_store.storage.integrity.rescue import OpenFiles
+from secure_store.storage.integrity.row_index import RowIndex
+from secure_store.storage.integrity.scan import Scan, is_unreadable
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.rescue import OpenFiles
-from secure_store.storage.row_index import RowIndex
-from secure_store.storage.scan import Scan, is_unreadable
 from secure_store.vendor.nodekit.lifecycle.disk.condition import DiskReport
 from secure_store.vendor.nodekit.lifecycle.disk.latency import RecentLatency, StallTimer
 from secure_store.vendor.nodekit.lifecycle.disk.scan import ScanSchedule

@@ -21,9 +21,11 @@ from typing import Protocol, TypeVar
 
 from secure_store import explain
 from secure_store.background import Work, start_critical
-from secure_store.core import machine, plan
-from secure_store.core.changes import Change, decode_changes, encode_changes
-from secure_store.core.effects import (
+from secure_store.core.data import plan
+from secure_store.core.data.changes import Change, decode_changes, encode_changes
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.replication import machine
+from secure_store.core.replication.effects import (
     AppendLog,
     DiskChanged,
     DiskCondition,
@@ -46,8 +48,7 @@ from secure_store.core.effects import (
     WritesArrived,
     WritesPlanned,
 )
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.messages import (
+from secure_store.core.replication.messages import (
     DISK_FULL,
     Message,
     Role,
@@ -55,20 +56,20 @@ from secure_store.core.messages import (
     SnapshotEnd,
     SnapshotRows,
 )
-from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
-from secure_store.core.records import Position, Record
-from secure_store.core.safety import SafetyMonitor
-from secure_store.core.witness import Verdict
+from secure_store.core.replication.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
+from secure_store.core.replication.records import Position, Record
+from secure_store.core.replication.safety import SafetyMonitor
+from secure_store.core.replication.witness import Verdict
 from secure_store.metrics import Metrics
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.pending import PendingRequests
-from secure_store.storage.audit_log import AuditLog
-from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
-from secure_store.storage.database import Database
-from secure_store.storage.state_tables import DecidedRecord
+from secure_store.storage.audit.audit_log import AuditLog
+from secure_store.storage.database.database import Database
+from secure_store.storage.database.state_tables import DecidedRecord
+from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.view import StoreView
-from secure_store.storage.writer import Writer
+from secure_store.storage.writer.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.witness_link import WitnessLink
@@ -393,7 +394,7 @@ class Engine:
             self.writer.set_replicated(is_replicated=False)
 
     def _run_effects(self, effects: Effects) -> None:
-        """Carry out effects in the order that `core/effects.py` specifies."""
+        """Carry out effects in the order that `core/replication/effects.py` specifies."""
         if effects.persist:
             self._persist(effects)
         if effects.send:

@@ -15,10 +15,9 @@ import logging
 from collections.abc import Callable, Sequence
 
 from secure_store.background import ReportError, start_restarting
-from secure_store.core.admission import can_admit
-from secure_store.core.changes import AuditInfo
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.plan import (
+from secure_store.core.data.changes import AuditInfo
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.data.plan import (
     ExpireOp,
     OperationFailedError,
     OutcomeUnknownError,
@@ -26,6 +25,7 @@ from secure_store.core.plan import (
     Write,
     WriteRejectedError,
 )
+from secure_store.core.replication.admission import can_admit
 from secure_store.metrics import Metrics
 from secure_store.node import unused_chunks
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms

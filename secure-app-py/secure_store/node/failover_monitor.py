@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from secure_store.core.failover import unready_reason
-from secure_store.core.pair import PairState
+from secure_store.core.replication.failover import unready_reason
+from secure_store.core.replication.pair import PairState
 from secure_store.transport.witness_link import WitnessLink
 
 GRACE_PERIOD_MS = 2_000  # A pair is briefly unready after every start and every failover.
@@ -40,7 +40,7 @@ class FailoverMonitor:
         return [f"The pair cannot fail over{cause}. See witness.reason in /status."]
 
     def status(self, now_ms: int) -> dict[str, object]:
-        """Return the fields that `api.responses.WitnessStatus` describes."""
+        """Return the fields that `api.reference.responses.WitnessStatus` describes."""
         reason = self.unready_reason(now_ms)
         return {
             "url": self._link.url,

@@ -6,22 +6,22 @@ from collections.abc import Callable
 from functools import partial
 
 from secure_store import __version__
-from secure_store.api.watch import WatchHub
+from secure_store.api.keys.watch import WatchHub
 from secure_store.config import Config
-from secure_store.core.messages import DISK_FULL, DISK_SLOW
+from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
 from secure_store.node import quota_monitor, status
 from secure_store.node.audit_checkpoints import CheckpointExchange
-from secure_store.node.directory import Directory
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
 from secure_store.node.failover_monitor import FailoverMonitor
 from secure_store.node.key_rotation import KeyRotation
+from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.master_key_monitor import MasterKeyMonitor
 from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
 from secure_store.node.write_gate import WriteGate
-from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.static_access import AccessFiles
 from secure_store.transport.tls import Tls

@@ -9,13 +9,13 @@ from secure_store.api.service import (
     Listing,
     VersionInfo,
 )
-from secure_store.core import kv, plan
-from secure_store.core.changes import (
+from secure_store.core.access.tokens import Principal
+from secure_store.core.data import kv, plan
+from secure_store.core.data.changes import (
     Change,
 )
-from secure_store.core.pair import PairState
-from secure_store.core.records import Position
-from secure_store.core.tokens import Principal
+from secure_store.core.replication.pair import PairState
+from secure_store.core.replication.records import Position
 from secure_store.node.authorizer import Authorizer
 from secure_store.node.cursor import decrypt_cursor, encrypt_cursor
 from secure_store.storage.view import StoreView

@@ -11,7 +11,7 @@ from secure_store.api.service import (
 from secure_store.config import Config, ConfigError, command_line
 from secure_store.node.engine import Engine
 from secure_store.storage.keyring import Keyring, replace_master
-from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.writer.reencryption import ReencryptionJob
 from secure_store.vendor.nodekit.observability.request_log import log_limit
 
 MAX_DATA_KEYS = 16

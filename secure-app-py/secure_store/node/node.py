@@ -13,27 +13,27 @@ from functools import partial
 
 from secure_store import explain
 from secure_store.api.events import EventHub
+from secure_store.api.keys.shared_reads import SharedReads
+from secure_store.api.keys.watch import WatchHub
 from secure_store.api.service import (
     Availability,
     PromotionRejectedError,
 )
-from secure_store.api.shared_reads import SharedReads
-from secure_store.api.watch import WatchHub
 from secure_store.background import start_restarting
 from secure_store.config import Config
-from secure_store.core.changes import (
+from secure_store.core.access.limiter import AuthFailureLimiter
+from secure_store.core.data.changes import (
     Change,
     PutPolicy,
     PutToken,
     PutValue,
     RevokeToken,
 )
-from secure_store.core.cluster_clock import ConservativeClock
-from secure_store.core.effects import DiskCondition, PromotionResult
-from secure_store.core.internal_keys import REMOVED_TOKENS_KEY
-from secure_store.core.limiter import AuthFailureLimiter
-from secure_store.core.pair import PairState
-from secure_store.core.records import Position
+from secure_store.core.data.cluster_clock import ConservativeClock
+from secure_store.core.data.internal_keys import REMOVED_TOKENS_KEY
+from secure_store.core.replication.effects import DiskCondition, PromotionResult
+from secure_store.core.replication.pair import PairState
+from secure_store.core.replication.records import Position
 from secure_store.metrics import Metrics
 from secure_store.node.access_file_audit import AccessFileAudit
 from secure_store.node.audit_access import AuditAccess
@@ -42,20 +42,20 @@ from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.authenticator import Authenticator
 from secure_store.node.authorizer import Authorizer
 from secure_store.node.dashboard_feed import DashboardFeed
-from secure_store.node.directory import Directory
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.key_rotation import KeyRotation
+from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.master_key_monitor import MasterKeyMonitor
 from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
 from secure_store.node.static_roles import StaticRoles
 from secure_store.node.write_gate import WriteGate
-from secure_store.storage.audit_log import AuditLog
-from secure_store.storage.database import Database
+from secure_store.storage.audit.audit_log import AuditLog
+from secure_store.storage.database.database import Database
 from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView
 from secure_store.transport.forwarder import Forwarder

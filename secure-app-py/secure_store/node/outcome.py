@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from secure_store.storage.commit_marker import CommitMarker
+from secure_store.storage.integrity.commit_marker import CommitMarker
 
 
 @dataclass(slots=True)

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from secure_store.core import plan
-from secure_store.core.effects import Effects, PromotionResult
+from secure_store.core.data import plan
+from secure_store.core.replication.effects import Effects, PromotionResult
 
 BARRIER_TIMEOUT_S = 1.5
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from secure_store.core import token_quotas
-from secure_store.core.tokens import TokenSet
+from secure_store.core.access import token_quotas
+from secure_store.core.access.tokens import TokenSet
 
 log = logging.getLogger(__name__)
 

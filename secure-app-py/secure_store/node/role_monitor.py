@@ -10,10 +10,10 @@ import logging
 from collections.abc import AsyncIterator, Iterable
 from itertools import chain, islice
 
-from secure_store.api import approle_registry
+from secure_store.api.credentials import approle_registry
 from secure_store.api.service import Availability, Service
-from secure_store.core.policy import BUILT_IN_ROLES
-from secure_store.core.policy_review import Policies, review_change
+from secure_store.core.access.policy import BUILT_IN_ROLES
+from secure_store.core.access.policy_review import Policies, review_change
 from secure_store.storage.static_access import AccessFiles
 
 log = logging.getLogger(__name__)

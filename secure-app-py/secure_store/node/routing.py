@@ -6,8 +6,8 @@ from secure_store.api.service import (
     Availability,
 )
 from secure_store.config import Config
-from secure_store.core.messages import Role
-from secure_store.core.pair import PairState
+from secure_store.core.replication.messages import Role
+from secure_store.core.replication.pair import PairState
 from secure_store.node import status
 from secure_store.node.engine import monotonic_ms
 from secure_store.transport import public_url

@@ -14,17 +14,17 @@ from functools import lru_cache
 import msgspec
 
 from secure_store.config import Config
-from secure_store.core.admission import can_admit
-from secure_store.core.changes import AuditInfo
-from secure_store.core.internal_keys import REMOVED_TOKENS_KEY
-from secure_store.core.plan import (
+from secure_store.core.access.tokens import FILE_PREFIX, Principal, RoleSets, StaticTokens
+from secure_store.core.data.changes import AuditInfo
+from secure_store.core.data.internal_keys import REMOVED_TOKENS_KEY
+from secure_store.core.data.plan import (
     OperationFailedError,
     OutcomeUnknownError,
     SetOp,
     Write,
     WriteRejectedError,
 )
-from secure_store.core.tokens import FILE_PREFIX, Principal, RoleSets, StaticTokens
+from secure_store.core.replication.admission import can_admit
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.storage.last_roles import LastRoles
 from secure_store.storage.view import StoreView

@@ -6,10 +6,10 @@ import time
 
 from secure_store.api.service import Availability
 from secure_store.config import Config
-from secure_store.core.admission import rejection_reason
-from secure_store.core.lease import holds_lease
-from secure_store.core.messages import Role
-from secure_store.core.pair import PairState, Phase
+from secure_store.core.replication.admission import rejection_reason
+from secure_store.core.replication.lease import holds_lease
+from secure_store.core.replication.messages import Role
+from secure_store.core.replication.pair import PairState, Phase
 
 MISSING_REPLICA_FLAG = (
     "This node is a primary without a replica, although it was started with --primary. Restart it "
@@ -98,7 +98,7 @@ def lacks_replica_flag(state: PairState, config: Config) -> bool:
 def replication(state: PairState, config: Config, disconnect_reason: str) -> dict[str, object]:
     """Return the body of `GET /replication`. `disconnect_reason` is "" while connected.
 
-    `api.responses.Replication` describes the fields.
+    `api.reference.responses.Replication` describes the fields.
     """
     session = state.session
     desired = state.desired

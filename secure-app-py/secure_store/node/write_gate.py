@@ -7,13 +7,13 @@ import time
 from math import ceil, inf
 from pathlib import Path
 
-from secure_store.core import plan
-from secure_store.core.messages import DISK_FULL
+from secure_store.core.data import plan
+from secure_store.core.replication.messages import DISK_FULL
 from secure_store.metrics import Metrics
 from secure_store.node.engine import Engine
 from secure_store.node.routing import Routing
-from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
-from secure_store.storage.disk_reserve import DiskReserve
+from secure_store.storage.audit.audit_log import AuditLog, AuditUnavailableError
+from secure_store.storage.database.disk_reserve import DiskReserve
 
 log = logging.getLogger(__name__)
 

@@ -31,16 +31,16 @@ import msgspec
 
 from secure_store.config import ConfigError, command_line
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.effects import DurableState
-from secure_store.core.internal_keys import FIRST_VALID_KEY
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.messages import Role
-from secure_store.storage.audit_files import read_tail
-from secure_store.storage.damage import DATABASE_ERRORS, is_damage_error
+from secure_store.core.data.internal_keys import FIRST_VALID_KEY
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.messages import Role
+from secure_store.storage.audit.audit_files import read_tail
 from secure_store.storage.data_dir import RESTORE_TEMP_DIR, Identity
-from secure_store.storage.database import Database
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
+from secure_store.storage.integrity.salvage import salvage
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.salvage import salvage
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE, read_record
 from secure_store.vendor.nodekit.system.files import (

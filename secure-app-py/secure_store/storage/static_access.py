@@ -9,8 +9,8 @@ from typing import TypeVar
 import msgspec
 
 from secure_store.config import Config, ConfigError
-from secure_store.core.policy import PolicyError, Rule, check_role_name, check_rules
-from secure_store.core.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
+from secure_store.core.access.policy import PolicyError, Rule, check_role_name, check_rules
+from secure_store.core.access.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod

@@ -17,8 +17,9 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import takewhile
 
-from secure_store.core import kv
-from secure_store.core.changes import (
+from secure_store.core.access.policy import PolicySet, Rule
+from secure_store.core.data import kv
+from secure_store.core.data.changes import (
     AuditInfo,
     CacheResponse,
     Change,
@@ -27,13 +28,12 @@ from secure_store.core.changes import (
     TokenChange,
     decode_changes,
 )
-from secure_store.core.idempotency import MAX_CACHED_RESPONSES
-from secure_store.core.internal_keys import FIRST_VALID_KEY
-from secure_store.core.kv import KeyState
-from secure_store.core.plan import CachedResponse
-from secure_store.core.policy import PolicySet, Rule
-from secure_store.core.records import Position
-from secure_store.storage.database import Database
+from secure_store.core.data.idempotency import MAX_CACHED_RESPONSES
+from secure_store.core.data.internal_keys import FIRST_VALID_KEY
+from secure_store.core.data.kv import KeyState
+from secure_store.core.data.plan import CachedResponse
+from secure_store.core.replication.records import Position
+from secure_store.storage.database.database import Database
 
 CACHE_BYTES = 64 << 20
 MAX_REPLAY_RECORDS = 1024

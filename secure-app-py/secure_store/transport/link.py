@@ -30,7 +30,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
-from secure_store.core.messages import DISK_FULL, DISK_SLOW, Hello, Message, Welcome
+from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW, Hello, Message, Welcome
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address

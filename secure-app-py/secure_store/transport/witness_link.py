@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from secure_store.core.pair import LINK_TIMEOUT_MS
-from secure_store.core.witness import Verdict, WitnessRequest
+from secure_store.core.replication.pair import LINK_TIMEOUT_MS
+from secure_store.core.replication.witness import Verdict, WitnessRequest
 from secure_store.transport.link import describe_connection_error
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle

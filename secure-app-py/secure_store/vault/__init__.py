@@ -1,5 +1,5 @@
 """Compatibility with Vault's KV version 2 API and with Terraform's `http` backend.
 
 This package only translates requests. Keys, versions, policies, audit entries and replication are
-those of the native API in `api/operations.py`.
+those of the native API in `api/keys/operations.py`.
 """

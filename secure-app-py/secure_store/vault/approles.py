@@ -6,12 +6,13 @@ from typing import Annotated, Any
 
 import msgspec
 
-from secure_store.api import access, token_lifecycle
-from secure_store.api import approle_registry as registry
-from secure_store.api.approle_registry import AppRole, AppRoleSettings, StoredSecretId
-from secure_store.api.login import log_in
-from secure_store.api.operations import not_found
-from secure_store.api.request import RequestContext, Response
+from secure_store.api.credentials import approle_registry as registry
+from secure_store.api.credentials import token_lifecycle
+from secure_store.api.credentials.approle_registry import AppRole, AppRoleSettings, StoredSecretId
+from secure_store.api.credentials.login import log_in
+from secure_store.api.keys.operations import not_found
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.vault.dialect import (
     Duration,
     NameList,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.api import access
-from secure_store.api.request import RequestContext, Response
-from secure_store.core.internal_keys import APPROLES_PREFIX
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.core.data.internal_keys import APPROLES_PREFIX
 from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields, read_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.api.request import RequestContext, Response
-from secure_store.api.token_lifecycle import may_create_children
-from secure_store.core.policy import Verb
+from secure_store.api.credentials.token_lifecycle import may_create_children
+from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.core.access.policy import Verb
 from secure_store.vault import mounts
 from secure_store.vault.dialect import NameList, envelope, read_body
 from secure_store.vault.fields import split_names

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from secure_store.api.request import RequestContext
+from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import MAX_ROLES
 from secure_store.vault.dialect import NameList
 from secure_store.vendor.nodekit.http.errors import ApiError

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from secure_store.api.openapi import Route
-from secure_store.api.request import Dialect, Handler, RequestContext, Response
-from secure_store.api.waiting_reads import reauthorize_reads
+from secure_store.api.keys.waiting_reads import reauthorize_reads
+from secure_store.api.pipeline.request import Dialect, Handler, RequestContext, Response
+from secure_store.api.reference.openapi import Route
 from secure_store.vault import approles, auth_methods, mounts, secrets, system, terraform, tokens
 from secure_store.vault.capabilities import capabilities_self
 from secure_store.vault.dialect import DIALECT

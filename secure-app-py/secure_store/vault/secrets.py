@@ -20,9 +20,10 @@ from typing import Any
 
 import msgspec
 
-from secure_store.api import access, large_values
-from secure_store.api.operations import not_found, submit_write
-from secure_store.api.request import RequestContext, Response
+from secure_store.api.keys import large_values
+from secure_store.api.keys.operations import not_found, submit_write
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import (
     compact,
     read_json,
@@ -31,9 +32,10 @@ from secure_store.api.schemas import (
     validate_key,
     validate_prefix,
 )
-from secure_store.core.changes import KeySettings
-from secure_store.core.kv import DEFAULT_MAX_VERSIONS, DEFAULT_SETTINGS, KeyState, Version
-from secure_store.core.plan import (
+from secure_store.core.access.policy import Verb, has_irregular_segment
+from secure_store.core.data.changes import KeySettings
+from secure_store.core.data.kv import DEFAULT_MAX_VERSIONS, DEFAULT_SETTINGS, KeyState, Version
+from secure_store.core.data.plan import (
     DeleteOp,
     DestroyOp,
     Op,
@@ -42,7 +44,6 @@ from secure_store.core.plan import (
     SettingsOp,
     UndeleteOp,
 )
-from secure_store.core.policy import Verb, has_irregular_segment
 from secure_store.vault.dialect import (
     NO_CONTENT,
     envelope,

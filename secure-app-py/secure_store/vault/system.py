@@ -7,8 +7,8 @@ import time
 
 import msgspec
 
-from secure_store.api import access
-from secure_store.api.request import RequestContext, Response
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.vault.dialect import JSON, find_token, stable_uuid
 from secure_store.vendor.nodekit.http.errors import ApiError
 

@@ -23,9 +23,10 @@ from typing import Annotated
 
 import msgspec
 
-from secure_store.api import access, large_values
-from secure_store.api.operations import not_found, submit_write
-from secure_store.api.request import Dialect, RequestContext, Response
+from secure_store.api.keys import large_values
+from secure_store.api.keys.operations import not_found, submit_write
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import Dialect, RequestContext, Response
 from secure_store.api.schemas import (
     MAX_VALUE_BYTES,
     compact,
@@ -33,9 +34,9 @@ from secure_store.api.schemas import (
     read_large_json,
     validate_key,
 )
-from secure_store.core.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
-from secure_store.core.policy import Verb
-from secure_store.core.tokens import Principal
+from secure_store.core.access.policy import Verb
+from secure_store.core.access.tokens import Principal
+from secure_store.core.data.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
 from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded

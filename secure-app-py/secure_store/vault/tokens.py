@@ -8,15 +8,16 @@ from typing import Any
 
 import msgspec
 
-from secure_store.api import access, token_lifecycle
-from secure_store.api.login import DEFAULT_TTL_MS
-from secure_store.api.operations import not_found
-from secure_store.api.request import RequestContext, Response
+from secure_store.api.credentials import token_lifecycle
+from secure_store.api.credentials.login import DEFAULT_TTL_MS
+from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
+from secure_store.api.keys.operations import not_found
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
-from secure_store.api.token_lifecycle import IssuedToken, TokenSpec
-from secure_store.core.changes import PutToken
-from secure_store.core.token_quotas import APPROLE_PREFIX
-from secure_store.core.tokens import Principal
+from secure_store.core.access.token_quotas import APPROLE_PREFIX
+from secure_store.core.access.tokens import Principal
+from secure_store.core.data.changes import PutToken
 from secure_store.vault.dialect import (
     Duration,
     NameList,

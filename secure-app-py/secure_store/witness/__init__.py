@@ -1,1 +1,1 @@
-"""The witness process, which lets a pair fail over automatically. See `core/witness.py`."""
+"""The witness process, which lets a pair fail over automatically. See `core/replication/witness.py`."""

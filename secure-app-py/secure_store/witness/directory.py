@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from secure_store.core.witness import WitnessRecord
+from secure_store.core.replication.witness import WitnessRecord
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection

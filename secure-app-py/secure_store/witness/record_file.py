@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
-from secure_store.core.witness import WitnessRecord
+from secure_store.core.replication.witness import WitnessRecord
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside

@@ -18,9 +18,15 @@ import msgspec
 from aiohttp import web
 
 from secure_store.background import start_restarting
-from secure_store.core import witness
-from secure_store.core.safety import check_witness_record
-from secure_store.core.witness import UNWRITABLE, Outcome, Verdict, WitnessRecord, WitnessRequest
+from secure_store.core.replication import witness
+from secure_store.core.replication.safety import check_witness_record
+from secure_store.core.replication.witness import (
+    UNWRITABLE,
+    Outcome,
+    Verdict,
+    WitnessRecord,
+    WitnessRequest,
+)
 from secure_store.metrics import Metrics
 from secure_store.node.engine import monotonic_ms
 from secure_store.node.signals import install_sighup_handler

@@ -27,7 +27,8 @@ NODE_SCRIPT = f"""
 import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})
 from secure_store.cli import script
-from secure_store.storage import connection, disk_reserve
+from secure_store.storage.database import connection
+from secure_store.storage.database import disk_reserve
 from secure_store.vendor.nodekit.lifecycle.disk.space import Space
 disk_reserve.CHECK_INTERVAL_S = 0
 disk_reserve.measure_space = lambda path: Space(

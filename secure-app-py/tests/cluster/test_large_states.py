@@ -16,8 +16,8 @@ import pytest
 
 from secure_store.cli.common import NodeOptions
 from secure_store.client import SecureClient, Trust
-from secure_store.core.internal_keys import INTERNAL_PREFIX
-from secure_store.storage.database import Database
+from secure_store.core.data.internal_keys import INTERNAL_PREFIX
+from secure_store.storage.database.database import Database
 from secure_store.vault.terraform import MAX_STATE_BYTES
 from store_support.cluster import DEADLINE_S, make_pair, run_command
 from store_support.hashicorp import http_backend_variables, needs_terraform, run_terraform

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.changes import KeySettings, decode_changes
-from secure_store.core.effects import Repair
-from secure_store.core.idempotency import ScopeHasher
-from secure_store.storage.commit_marker import read_marker
+from secure_store.core.data.changes import KeySettings, decode_changes
+from secure_store.core.data.idempotency import ScopeHasher
+from secure_store.core.replication.effects import Repair
 from secure_store.storage.data_dir import is_copy
-from secure_store.storage.database import Database
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity.commit_marker import read_marker
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.last_roles import LastRoles
 from secure_store.storage.legacy.response_cleanup import ResponseCleanup

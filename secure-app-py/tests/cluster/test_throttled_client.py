@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from secure_store import SecureClient, Trust, Unauthenticated
-from secure_store.core.limiter import MAX_INVALID
+from secure_store.core.access.limiter import MAX_INVALID
 from store_support.cluster import make_pair
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]

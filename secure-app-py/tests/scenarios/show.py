@@ -17,8 +17,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from secure_store.core.messages import Ack, LeaseGrant, LeaseRequest, Ping, PrimaryDurable, Records
-from secure_store.core.witness import Claim, Inquire, Outcome, Renew, Verdict
+from secure_store.core.replication.messages import (
+    Ack,
+    LeaseGrant,
+    LeaseRequest,
+    Ping,
+    PrimaryDurable,
+    Records,
+)
+from secure_store.core.replication.witness import Claim, Inquire, Outcome, Renew, Verdict
 from store_support.sim_failover import WitnessHarness
 from store_support.sim_node import SimNode
 from store_support.sim_streams import Reset, Syn, wire

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from secure_store.core.messages import Mode, Role
+from secure_store.core.replication.messages import Mode, Role
 from store_support import sim_failover
 from store_support.sim_node import SimNode
 from store_support.sim_pair import PairHarness, Settings

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from secure_store.api import login
+from secure_store.api.credentials import login
 from store_support.access_comparison import Comparison
 from store_support.simulated_pair import SimulatedPair, simulated
 from testkit.sim import seeds

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from secure_store.api import approle_registry
+from secure_store.api.credentials import approle_registry
+from secure_store.api.credentials.token_lifecycle import MAX_CEILINGS
 from secure_store.api.routes import ROUTES
 from secure_store.api.schemas import MAX_ROLES
-from secure_store.api.token_lifecycle import MAX_CEILINGS
-from secure_store.core.limiter import MAX_INVALID
+from secure_store.core.access.limiter import MAX_INVALID
 from secure_store.transport.link import PEER_PATH
 from secure_store.transport.witness_link import WITNESS_PATH
 from secure_store.vault.fields import MAX_TOKEN_METADATA_BYTES

@@ -18,8 +18,9 @@ from unittest import mock
 import pytest
 
 from secure_store.node import disk_monitor, engine
-from secure_store.storage import connection, repair, space_upkeep
-from secure_store.storage.database import Database
+from secure_store.storage.database import connection, space_upkeep
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity import repair
 from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.transport.link import ReplicationLinks
 from store_support.cluster import run_command
@@ -225,7 +226,7 @@ async def test_copy_waits_for_the_space_that_it_reports(
     monkeypatch.setattr(engine, "MAX_FIRST_COPY_LOG_BYTES", 1 << 20)
     # Each step must fit into the write-ahead log, which a real node allocates in advance.
     monkeypatch.setattr(engine, "BATCH_BYTES", 64 << 10)
-    monkeypatch.setattr("secure_store.storage.database._MOVE_BYTES", 64 << 10)
+    monkeypatch.setattr("secure_store.storage.database.database._MOVE_BYTES", 64 << 10)
     for number in range(20):
         assert (await pair.set(a, f"k{number}", "x" * 100_000)).status == 200
     await asyncio.sleep(0.6)

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from secure_store.api import access
+from secure_store.api.pipeline import access
 from store_support.simulated_host import Host
 from store_support.simulated_pair import ADMIN_TOKEN, FROM_PRIMARY, SimulatedPair, simulated
 

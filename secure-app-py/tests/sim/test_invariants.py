@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from secure_store.core import machine, witness
-from secure_store.core.effects import AppendLog, Decided, Effects, Received
-from secure_store.core.pair import PairState
+from secure_store.core.replication import machine, witness
+from secure_store.core.replication.effects import AppendLog, Decided, Effects, Received
+from secure_store.core.replication.pair import PairState
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 

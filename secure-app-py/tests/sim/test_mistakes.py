@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
-from secure_store.cli.quorums import fetch_members, find_quorums
-from secure_store.storage.anchors import read_anchors
-from secure_store.storage.database import Database
+from secure_store.cli.cluster.quorums import fetch_members, find_quorums
+from secure_store.storage.audit.anchors import read_anchors
+from secure_store.storage.database.database import Database
 from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 from store_support.mistakes import StoreAdapter
 from store_support.simulated_host import Host, keep_origin

@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
+from secure_store.storage.audit.audit_log import AuditLog, AuditUnavailableError
 from store_support.simulated_pair import PORT, SimulatedPair, simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

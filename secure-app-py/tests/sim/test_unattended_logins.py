@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from secure_store.api import adoption
-from secure_store.core import token_quotas
-from secure_store.core.limiter import MAX_INVALID
+from secure_store.api.credentials import adoption
+from secure_store.core.access import token_quotas
+from secure_store.core.access.limiter import MAX_INVALID
 from store_support.simulated_pair import Reply, SimulatedPair, simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

@@ -8,12 +8,13 @@ from contextlib import closing
 import pytest
 
 from secure_store import Conflict, Refused
-from secure_store.api import operations
-from secure_store.storage import state_tables, view
-from secure_store.storage.backlog import MAX_DELAY_S
-from secure_store.storage.database import Database
+from secure_store.api.keys import operations
+from secure_store.storage import view
+from secure_store.storage.database import state_tables
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.legacy import response_cleanup
+from secure_store.storage.writer.backlog import MAX_DELAY_S
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 

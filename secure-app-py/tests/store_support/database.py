@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from secure_store.core.changes import (
+from secure_store.core.access.policy import Rule
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.data.changes import (
     Destroy,
     Genesis,
     MarkDeleted,
@@ -13,12 +15,10 @@ from secure_store.core.changes import (
     PutValue,
     encode_changes,
 )
-from secure_store.core.effects import DurableState
-from secure_store.core.messages import Role
-from secure_store.core.policy import Rule
-from secure_store.core.records import EMPTY_LOG, Record, next_record
-from secure_store.core.tokens import TokenSet
-from secure_store.storage.database import Database
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.messages import Role
+from secure_store.core.replication.records import EMPTY_LOG, Record, next_record
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 
 MASTER = b"m" * 32

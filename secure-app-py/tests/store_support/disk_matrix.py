@@ -18,7 +18,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from secure_store.node import disk_monitor
-from secure_store.storage import commit_marker
+from secure_store.storage.integrity import commit_marker
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulate
 from testkit.damage import Damage, apply_damage

@@ -1,17 +1,17 @@
 """Invariants of the replication state machine, which the tests check after every step.
 
 A violation is a bug, so these functions use `assert`, and a simulation stops at the first failure.
-`core/pair.py` defines the terms *decided*, *visible* and *in-step flag*.
+`core/replication/pair.py` defines the terms *decided*, *visible* and *in-step flag*.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from secure_store.core.effects import AppendLog, InstallSnapshot
-from secure_store.core.messages import Role
-from secure_store.core.pair import PairState, Phase
-from secure_store.core.records import Record, record_hash
+from secure_store.core.replication.effects import AppendLog, InstallSnapshot
+from secure_store.core.replication.messages import Role
+from secure_store.core.replication.pair import PairState, Phase
+from secure_store.core.replication.records import Record, record_hash
 
 
 def check_node(state: PairState) -> None:

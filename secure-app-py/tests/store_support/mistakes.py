@@ -15,9 +15,9 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import ClassVar
 
 from secure_store.config import ConfigError
-from secure_store.core.kv import CorruptDataError
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.storage.database.row_tables import TABLES
 from secure_store.storage.keyring import Keyring, read_master_key
-from secure_store.storage.row_tables import TABLES
 from store_support.simulated_host import Host, keep_origin
 from store_support.simulated_pair import FROM_PRIMARY, Reply, SimulatedPair, simulate
 from testkit.mistakes.adapter import Adapter, Layout
@@ -173,9 +173,11 @@ class StoreAdapter(Adapter):
                 await self._replace(host)
 
     async def is_safe_to_stop(self, machine: Host) -> bool:
-        if find_spec("secure_store.cli.quorums") is None:  # The source is that of release 0.4.0.
+        if (
+            find_spec("secure_store.cli.cluster.quorums") is None
+        ):  # The source is that of release 0.4.0.
             return await self.pair.find_ready_primary() is not None
-        from secure_store.cli.quorums import fetch_members, find_quorums
+        from secure_store.cli.cluster.quorums import fetch_members, find_quorums
         from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 
         async with self.pair.client() as client:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from secure_store.core.failover import unready_reason
-from secure_store.core.lease import holds_lease
-from secure_store.core.messages import Mode, Role
-from secure_store.core.pair import PairState
+from secure_store.core.replication.failover import unready_reason
+from secure_store.core.replication.lease import holds_lease
+from secure_store.core.replication.messages import Mode, Role
+from secure_store.core.replication.pair import PairState
 from store_support.sim_node import SimNode
 from store_support.sim_pair import PairHarness, Settings
 from store_support.sim_witness import WITNESS, SimWitness

@@ -1,7 +1,7 @@
 """The harness that runs the replication state machine in the fast simulation of the core.
 
 It is not a model of the node, and does not test `node/`, `storage/` or `transport/`, which
-`simulated_pair.py` runs unmodified. It carries out the effects as `core/effects.py` specifies, with
+`simulated_pair.py` runs unmodified. It carries out the effects as `core/replication/effects.py` specifies, with
 opaque payloads, on a disk that loses unsynced data and a network that loses and reorders packets.
 
 A log record is "decided" once it is committed and visible to reads. A "link" is the number by which
@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from secure_store.core import machine
-from secure_store.core.effects import (
+from secure_store.core.replication import machine
+from secure_store.core.replication.effects import (
     AppendLog,
     DurableState,
     Effects,
@@ -35,9 +35,15 @@ from secure_store.core.effects import (
     WritesArrived,
     WritesPlanned,
 )
-from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd, SnapshotRows
-from secure_store.core.pair import PairState
-from secure_store.core.records import EMPTY_LOG, Position, Record
+from secure_store.core.replication.messages import (
+    Message,
+    Role,
+    SnapshotBegin,
+    SnapshotEnd,
+    SnapshotRows,
+)
+from secure_store.core.replication.pair import PairState
+from secure_store.core.replication.records import EMPTY_LOG, Position, Record
 from store_support.invariants import check_chain
 from store_support.sim_streams import Reset, Segment, Stream, Syn
 from store_support.sim_witness import WITNESS, WitnessPacket

@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from secure_store.core.messages import Mode, Role
-from secure_store.core.pair import PairState
-from secure_store.core.records import Record
+from secure_store.core.replication.messages import Mode, Role
+from secure_store.core.replication.pair import PairState
+from secure_store.core.replication.records import Record
 from store_support.invariants import check_early_sends, check_node, check_pair
 from store_support.sim_node import SimNode
 from testkit.sim import TIMED_OUT, Harness, Host, World

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from secure_store.core.messages import Message
+from secure_store.core.replication.messages import Message
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)

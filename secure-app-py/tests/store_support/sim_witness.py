@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from secure_store.core import witness
-from secure_store.core.witness import Verdict, WitnessRecord, WitnessRequest
+from secure_store.core.replication import witness
+from secure_store.core.replication.witness import Verdict, WitnessRecord, WitnessRequest
 from testkit.sim import Disk, Host
 
 WITNESS = "W"

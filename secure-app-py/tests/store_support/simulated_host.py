@@ -24,8 +24,9 @@ from unittest import mock
 
 from secure_store import cli, server
 from secure_store.node.node import StoreNode
-from secure_store.storage import audit_log, connection
-from secure_store.storage.audit_files import Sink
+from secure_store.storage.audit import audit_log
+from secure_store.storage.audit.audit_files import Sink
+from secure_store.storage.database import connection
 from secure_store.transport import link
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
 from secure_store.vendor.nodekit.system.files import file_identity
@@ -203,7 +204,9 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
         logger.setLevel(logging.INFO)
         logger.addHandler(collector)
         hooks = {"Listener": _Listener, "install_sighup_handler": _install_sighup_handler}
-        if startup := sys.modules.get("secure_store.node.startup"):  # Release 0.4.0 lacks it.
+        if startup := sys.modules.get(
+            "secure_store.node.lifecycle.startup"
+        ):  # Release 0.4.0 lacks it.
             stack.enter_context(mock.patch.multiple(startup, **hooks))
         for patch in (
             simulated_system(loop, rng, "secure_store", THREADED_MODULES, syncs_files=True),

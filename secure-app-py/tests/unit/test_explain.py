@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from secure_store import explain
-from secure_store.core.changes import PutValue
-from secure_store.core.policy import Effect, PolicySet, Rule, Verb
-from secure_store.core.tokens import Principal
+from secure_store.core.access.policy import Effect, PolicySet, Rule, Verb
+from secure_store.core.access.tokens import Principal
+from secure_store.core.data.changes import PutValue
 
 USER = Principal("demo:user", ("user",))
 

@@ -11,9 +11,9 @@ from lock_manager.api.backup import choose_token_floor
 from lock_manager.cli.program import main
 from lock_manager.storage import StoreError, directory
 from lock_manager.storage.identity import SERVICE
-from lock_manager.storage.inspection import REMOVED, REMOVED_REMEDY, inspect_store
+from lock_manager.storage.integrity.inspection import REMOVED, REMOVED_REMEDY, inspect_store
+from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
 from lock_manager.storage.loading import startup_errors
-from lock_manager.storage.salvage import apply_salvage, plan_salvage
 from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.doctor import (

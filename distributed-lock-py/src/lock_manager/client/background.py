@@ -13,7 +13,7 @@ from contextvars import copy_context
 from typing import Any
 
 from lock_manager.client.leases import lease_time
-from lock_manager.vendor.nodekit.client.background import BackgroundLoop
+from lock_manager.vendor.nodekit.client.runtime.background import BackgroundLoop
 
 MIN_ALARM_DELAY_S = 0.001  # A timer may fire a little early, and is then set again.
 

@@ -13,9 +13,9 @@ from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
 from lock_manager.client.ownership import check_owner
 from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
-from lock_manager.vendor.nodekit.client import forking
 from lock_manager.vendor.nodekit.client.arguments import Duration, Tls, Urls, read_timeout
 from lock_manager.vendor.nodekit.client.credentials import Token
+from lock_manager.vendor.nodekit.client.runtime import forking
 from lock_manager.vendor.nodekit.client.settings import read_settings
 
 SERVICE = "lock_manager"

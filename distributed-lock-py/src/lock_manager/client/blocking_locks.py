@@ -29,9 +29,9 @@ from lock_manager.client.ownership import (
 )
 from lock_manager.client.specs import LockSpec, acquire_wait_ms
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
-from lock_manager.vendor.nodekit.client.background import Waiter
-from lock_manager.vendor.nodekit.client.blocking import Wrapped
-from lock_manager.vendor.nodekit.client.socket_transport import run_inline
+from lock_manager.vendor.nodekit.client.runtime.background import Waiter
+from lock_manager.vendor.nodekit.client.runtime.blocking import Wrapped
+from lock_manager.vendor.nodekit.client.transport.socket_transport import run_inline
 
 F = TypeVar("F", bound=Callable[..., Any])
 # The objects through which a generator's body runs after the call has returned.

@@ -32,14 +32,17 @@ from lock_manager.client.ownership import ClientHolds, sweep
 from lock_manager.client.protocol import LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
-from lock_manager.vendor.nodekit.client import forking
-from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
-from lock_manager.vendor.nodekit.client.background import Pending, shared_loop
-from lock_manager.vendor.nodekit.client.blocking import run
 from lock_manager.vendor.nodekit.client.failover import Limits
 from lock_manager.vendor.nodekit.client.messages import Request, Response
+from lock_manager.vendor.nodekit.client.runtime import forking
+from lock_manager.vendor.nodekit.client.runtime.background import Pending, shared_loop
+from lock_manager.vendor.nodekit.client.runtime.blocking import run
 from lock_manager.vendor.nodekit.client.settings import Settings
-from lock_manager.vendor.nodekit.client.socket_transport import SocketTransport, run_inline
+from lock_manager.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
+from lock_manager.vendor.nodekit.client.transport.socket_transport import (
+    SocketTransport,
+    run_inline,
+)
 
 CLOSE_POLL_INTERVAL_S = 0.01
 MAX_CLEANUP_REQUESTS = 8

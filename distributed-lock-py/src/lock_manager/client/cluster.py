@@ -25,7 +25,7 @@ from lock_manager.vendor.nodekit.client.messages import (
     build_target,
 )
 from lock_manager.vendor.nodekit.client.settings import Settings
-from lock_manager.vendor.nodekit.client.transport import Transport
+from lock_manager.vendor.nodekit.client.transport.transport import Transport
 
 log = logging.getLogger(__name__)
 

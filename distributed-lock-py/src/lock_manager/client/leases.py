@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from lock_manager.vendor.nodekit.client import forking
+from lock_manager.vendor.nodekit.client.runtime import forking
 from lock_manager.vendor.nodekit.system.clock import seconds
 
 KEEPALIVES_PER_LEASE = 3

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from lock_manager.client.background import CallerLoop
-from lock_manager.vendor.nodekit.client.connecting import wake
+from lock_manager.vendor.nodekit.client.transport.connecting import wake
 
 
 class _Turn:

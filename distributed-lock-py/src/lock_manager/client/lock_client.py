@@ -13,9 +13,9 @@ from lock_manager.client.cluster import Cluster
 from lock_manager.client.locks import Lock
 from lock_manager.client.protocol import Holder, LockProtocol
 from lock_manager.client.session import Session
-from lock_manager.vendor.nodekit.client import forking
-from lock_manager.vendor.nodekit.client.async_only import AsyncOnly
-from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
+from lock_manager.vendor.nodekit.client.runtime import forking
+from lock_manager.vendor.nodekit.client.runtime.async_only import AsyncOnly
+from lock_manager.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 
 
 class LockClient(BaseClient[Lock], AsyncOnly):

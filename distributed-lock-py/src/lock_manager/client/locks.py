@@ -29,7 +29,7 @@ from lock_manager.client.ownership import (
 from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec, acquire_wait_ms
 from lock_manager.vendor.nodekit.client.arguments import Duration
-from lock_manager.vendor.nodekit.client.async_only import AsyncOnly
+from lock_manager.vendor.nodekit.client.runtime.async_only import AsyncOnly
 
 F = TypeVar("F", bound=Callable[..., Any])
 

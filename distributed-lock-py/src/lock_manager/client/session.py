@@ -40,9 +40,9 @@ from lock_manager.client.protocol import RELEASE_TIMEOUT_S, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
 from lock_manager.client.watchdog import Watchdog
-from lock_manager.vendor.nodekit.client.asyncio_transport import AsyncioTransport
-from lock_manager.vendor.nodekit.client.connecting import wake
 from lock_manager.vendor.nodekit.client.settings import Settings
+from lock_manager.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
+from lock_manager.vendor.nodekit.client.transport.connecting import wake
 
 # How long `close` waits for releases if all remaining locks are already lost.
 LOST_RELEASE_TIMEOUT_S = 0.5

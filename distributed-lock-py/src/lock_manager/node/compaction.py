@@ -8,9 +8,9 @@ import logging
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
 from lock_manager.node.applied_state import AppliedState
-from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.early_snapshots import EarlySnapshotPacer
 from lock_manager.node.flush_scheduler import FlushScheduler
+from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
 from lock_manager.storage.snapshots import SnapshotManager
 
 log = logging.getLogger("lock_manager.node.node")  # JSON logs show this name.

@@ -65,14 +65,14 @@ from lock_manager.node.admin import TRANSFER_TIMEOUT_S, AdminOperations
 from lock_manager.node.admission import Admission
 from lock_manager.node.applied_state import AppliedState
 from lock_manager.node.compaction import LogCompactor
-from lock_manager.node.directory import NodeDirectory
-from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.flush_scheduler import FlushScheduler
 from lock_manager.node.handshake import build_hello, member_from_hello
-from lock_manager.node.log_monitor import LogMonitor
+from lock_manager.node.lifecycle.directory import NodeDirectory
+from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
+from lock_manager.node.lifecycle.log_monitor import LogMonitor
+from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import PendingRequest, ProposedBatch
-from lock_manager.node.repair import RepairPhase, RepairProgress
 from lock_manager.node.reporting import Reporter
 from lock_manager.node.service import NodeService
 from lock_manager.node.status import NodeMonitor, explain_no_leader, no_leader_reason

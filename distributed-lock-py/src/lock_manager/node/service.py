@@ -20,8 +20,8 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.node.admin import AdminOperations
 from lock_manager.node.applied_state import AppliedState
-from lock_manager.node.disk_monitor import DiskMonitor
 from lock_manager.node.flush_scheduler import FlushScheduler
+from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
 from lock_manager.node.pending import PendingRequest, Proposals
 from lock_manager.node.reads import PendingReads
 from lock_manager.node.watches import Watches

@@ -16,9 +16,9 @@ from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import unlisted_member_warnings
 from lock_manager.node.applied_state import AppliedState
-from lock_manager.node.disk_monitor import DiskMonitor
+from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
+from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
 from lock_manager.node.member_addresses import MemberDirectory
-from lock_manager.node.repair import RepairPhase, RepairProgress
 from lock_manager.node.service import NodeService
 from lock_manager.storage import Store
 from lock_manager.storage.snapshots import SnapshotManager

@@ -11,7 +11,7 @@ Files:
   `startup.open_database` adds the checksum.
 * A directory without `directory.json` and `sightings.json`, and thus without a cluster ID (0.1.0 to
   0.4.0): nodekit's `Lifecycle` creates them. Until the cluster has an ID, a repair may need
-  `node.repair.RepairProgress.choose_successor`.
+  `node.lifecycle.repair.RepairProgress.choose_successor`.
 
 Log entries, which `core.locks.machine.LockMachine` must replay with their original effect:
 

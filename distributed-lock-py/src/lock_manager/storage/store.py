@@ -30,9 +30,9 @@ from lock_manager.storage.disk_latency import SLOW_S, DiskLatency
 from lock_manager.storage.disk_reserve import DiskFullError
 from lock_manager.storage.errors import CorruptStoreError, StoreFailedError
 from lock_manager.storage.identity import Owner
+from lock_manager.storage.integrity.salvage import read_token_floor
+from lock_manager.storage.integrity.scan import ScanInterruptedError
 from lock_manager.storage.loading import StoreContents
-from lock_manager.storage.salvage import read_token_floor
-from lock_manager.storage.scan import ScanInterruptedError
 from lock_manager.storage.startup import open_database
 from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from lock_manager.vendor.nodekit.lifecycle.disk.scan import ScanSchedule

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from lock_manager.config import parse
-from lock_manager.node.directory import NodeDirectory
+from lock_manager.node.lifecycle.directory import NodeDirectory
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, State
 
 

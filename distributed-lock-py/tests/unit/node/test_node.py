@@ -39,7 +39,7 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.metrics import Metrics
-from lock_manager.node.directory import NodeDirectory
+from lock_manager.node.lifecycle.directory import NodeDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreFailedError
 from lock_manager.vendor.nodekit.http.events import EventHub

@@ -24,11 +24,12 @@ from lock_manager.core.raft import (
     RestoredState,
     Snapshot,
 )
-from lock_manager.storage import CorruptStoreError, Owner, Store, StoreFailedError, salvage, tables
+from lock_manager.storage import CorruptStoreError, Owner, Store, StoreFailedError, tables
 from lock_manager.storage.database import Database
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE, SALVAGED_FILE
 from lock_manager.storage.disk_reserve import DiskFullError
-from lock_manager.storage.inspection import inspect_store
+from lock_manager.storage.integrity import salvage
+from lock_manager.storage.integrity.inspection import inspect_store
 from lock_manager.storage.loading import load_store
 from lock_manager.storage.startup import inspect_for
 from lock_manager.vendor.nodekit.config.settings import ConfigError

@@ -17,7 +17,7 @@ import pytest
 
 from lock_manager.config import parse
 from lock_manager.core.raft import HardState, Persist, RestoredState, Snapshot
-from lock_manager.node.directory import NodeDirectory
+from lock_manager.node.lifecycle.directory import NodeDirectory
 from lock_manager.storage import CorruptStoreError, Store, StoreError, loading
 from lock_manager.storage import store as store_module
 from lock_manager.vendor.nodekit.config.settings import ConfigError

@@ -42,7 +42,7 @@ MIN_PREFETCH_LEASE_MS = 100
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
 KEPT_KEY = "kept"
-"""The SQS or SNS attribute that marks a reference to a queue. See `node/queue_keeper.py`."""
+"""The SQS or SNS attribute that marks a reference to a queue. See `node/partition/queue_keeper.py`."""
 DEAD_SUFFIX = ".dead"
 TOPIC_LOG_PREFIX = "\0"
 """The start of the name of a topic's log, which is an internal queue. Clients cannot use NUL."""

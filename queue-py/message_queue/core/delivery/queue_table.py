@@ -443,7 +443,7 @@ class QueueTable:
         if batch.bodies is not None:
             self.resident_bytes -= batch.body_bytes
 
-    # Read-ahead of bodies that are only on disk (see node/body_reader.py)
+    # Read-ahead of bodies that are only on disk (see node/partition/body_reader.py)
 
     def is_next_body_cached(self, queue_name: str) -> bool:
         """Return whether the next message's body is in memory, or the queue is empty."""

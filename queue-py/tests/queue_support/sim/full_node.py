@@ -25,10 +25,10 @@ import pytest
 
 from message_queue import config as configuration
 from message_queue.metrics import Metrics
-from message_queue.node import membership
 from message_queue.node import node as node_module
-from message_queue.node.bootstrap import identity, initial_assignment
 from message_queue.node.node import AnyMessage, QueueNode
+from message_queue.node.ring import membership
+from message_queue.node.ring.bootstrap import identity, initial_assignment
 from message_queue.storage import log as log_module
 from message_queue.storage import segments
 from message_queue.storage import store as store_module

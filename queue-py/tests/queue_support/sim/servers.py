@@ -33,7 +33,7 @@ from message_queue.config import parse
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.node.declarations import Declarations
 from message_queue.node.node import QueueNode
-from message_queue.node.partition_leader import PartitionLeader
+from message_queue.node.partition.partition_leader import PartitionLeader
 from message_queue.storage import compaction, segments
 from message_queue.storage import log as log_module
 from message_queue.vendor.nodekit.config.settings import ConfigError

@@ -13,7 +13,7 @@ from message_queue.core.topic_filter import (
     body_filter,
     parse_filter,
 )
-from message_queue.node.publishing import SLICE_STEPS
+from message_queue.node.topics.publishing import SLICE_STEPS
 
 
 def run_match(document: object, headers: object, body: object) -> tuple[bool, list[int]]:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from message_queue.core.replication import Effects
-from message_queue.node.batching import (
+from message_queue.node.partition.batching import (
     LARGE_BATCH_BYTES,
     MAX_BATCH_WAIT_ITERATIONS,
     BatchingPolicy,
@@ -98,7 +98,7 @@ async def test_operations_accumulate_while_two_batches_are_in_flight() -> None:
 
 
 async def test_partitions_share_the_wave_after_a_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
+    monkeypatch.setattr("message_queue.node.partition.batching.MAX_WAVE_WAIT_S", 3600)
     node = FakeNode()
     await node.submit(0, 1)
     for partition in (2, 0, 2):
@@ -110,8 +110,8 @@ async def test_partitions_share_the_wave_after_a_commit(monkeypatch: pytest.Monk
 
 
 async def test_wave_gathers_the_clients_of_its_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
-    monkeypatch.setattr("message_queue.node.batching.MAX_GATHER_S", 3600)
+    monkeypatch.setattr("message_queue.node.partition.batching.MAX_WAVE_WAIT_S", 3600)
+    monkeypatch.setattr("message_queue.node.partition.batching.MAX_GATHER_S", 3600)
     node = FakeNode()
     await node.submit(0, 1, 1)
     await node.submit(2)
@@ -127,8 +127,8 @@ async def test_wave_gathers_the_clients_of_its_predecessor(monkeypatch: pytest.M
 async def test_operations_of_one_stream_count_as_one_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
-    monkeypatch.setattr("message_queue.node.batching.MAX_GATHER_S", 3600)
+    monkeypatch.setattr("message_queue.node.partition.batching.MAX_WAVE_WAIT_S", 3600)
+    monkeypatch.setattr("message_queue.node.partition.batching.MAX_GATHER_S", 3600)
     node = FakeNode()
     node.scheduler.sender = object()
     await node.submit(0, 1, 1)
@@ -139,7 +139,7 @@ async def test_operations_of_one_stream_count_as_one_client(
 
 
 async def test_wave_starts_if_the_clients_do_not_return(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("message_queue.node.batching.MAX_WAVE_WAIT_S", 3600)
+    monkeypatch.setattr("message_queue.node.partition.batching.MAX_WAVE_WAIT_S", 3600)
     node = FakeNode()
     await node.submit(0, 1, 1)
     await node.submit(2)

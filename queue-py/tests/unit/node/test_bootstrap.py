@@ -18,7 +18,7 @@ from message_queue.core.messages import Membership
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import admit, dismiss, finish, initial_ring
 from message_queue.metrics import Metrics
-from message_queue.node.bootstrap import (
+from message_queue.node.ring.bootstrap import (
     JoinRequest,
     RingAssignment,
     fingerprint,

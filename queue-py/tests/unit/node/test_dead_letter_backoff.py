@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import accumulate
 
-from message_queue.node.dead_letters import next_pause_s
+from message_queue.node.partition.dead_letters import next_pause_s
 
 
 def test_backoff_grows_for_full_queue_but_not_for_missing_owner() -> None:

@@ -39,7 +39,7 @@ from message_queue.core.replication import (
 )
 from message_queue.node import node as node_module
 from message_queue.node.node import QueueNode
-from message_queue.node.partition_leader import PartitionLeader
+from message_queue.node.partition.partition_leader import PartitionLeader
 from queue_support.isolated_node import isolated_node
 from queue_support.solo_partition import perform, to_log_entries
 

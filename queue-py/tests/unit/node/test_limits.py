@@ -166,7 +166,7 @@ def test_memory_estimate_includes_headers_and_overhead(
 
 PAGE_FAULT_SCRIPT = """
 from resource import RUSAGE_SELF, getpagesize, getrusage
-from message_queue.node.memory_budget import retain_freed_memory
+from message_queue.node.partition.memory_budget import retain_freed_memory
 
 retain_freed_memory()
 before = getrusage(RUSAGE_SELF).ru_minflt

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from message_queue.core.messages import Member, Membership
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import initial_ring
-from message_queue.node.bootstrap import JoinRequest, RingAssignment, save_ring
-from message_queue.node.membership import ClusterMembership
-from message_queue.node.peer_table import PeerTable
+from message_queue.node.ring.bootstrap import JoinRequest, RingAssignment, save_ring
+from message_queue.node.ring.membership import ClusterMembership
+from message_queue.node.routing.peer_table import PeerTable
 from message_queue.storage.ring_file import read_ring
 
 INITIAL_RING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
@@ -77,7 +77,7 @@ async def test_ring_writes_are_serialized_and_latest_wins(
         write_lock.release()
         assert released
 
-    monkeypatch.setattr("message_queue.node.membership.save_ring", slow_save)
+    monkeypatch.setattr("message_queue.node.ring.membership.save_ring", slow_save)
     node = FakeNode(INITIAL_RING)
     membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # partial fake
     for version in (2, 3, 4):
@@ -100,7 +100,7 @@ async def test_failed_ring_write_is_retried_on_next_change(
     node = FakeNode(INITIAL_RING)
     membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # partial fake
     with monkeypatch.context() as patched:
-        patched.setattr("message_queue.node.membership.save_ring", failing_save)
+        patched.setattr("message_queue.node.ring.membership.save_ring", failing_save)
         node.adopt(membership, 2)
         await asyncio.gather(*node.tasks)
     assert read_ring(tmp_path) is None

@@ -33,8 +33,8 @@ from message_queue.core.operations import (
     Settle,
 )
 from message_queue.core.placement.ring import partition_of
-from message_queue.node.memory_budget import MemoryBudget
-from message_queue.node.partition_leader import PartitionLeader
+from message_queue.node.partition.memory_budget import MemoryBudget
+from message_queue.node.partition.partition_leader import PartitionLeader
 from queue_support.solo_partition import (
     SoloNode,
     consume,
@@ -140,7 +140,7 @@ async def test_consumer_receives_message_produced_during_purge(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
-    monkeypatch.setattr("message_queue.node.partition_leader.PURGE_WAIT_MS", 60_000)
+    monkeypatch.setattr("message_queue.node.partition.partition_leader.PURGE_WAIT_MS", 60_000)
     await produce_numbered(node, "q", 50, group_id="g")
     await start_purge(await node.lead("q"), lambda _: None)
     late_ids = await produce_numbered(node, "q", 1)

@@ -13,7 +13,7 @@ import msgspec
 import pytest_asyncio
 
 from message_queue.core.operations import Consume, NewMessage, Produce
-from message_queue.node.body_reader import READ_AHEAD_BYTES
+from message_queue.node.partition.body_reader import READ_AHEAD_BYTES
 from queue_support.solo_partition import SoloNode, consume, produce_numbered, until
 
 

@@ -26,9 +26,9 @@ from message_queue.core.operations import (
     Revoke,
 )
 from message_queue.metrics import Metrics
-from message_queue.node.forwarding import ForwardHandler
-from message_queue.node.peer_table import PeerTable
-from message_queue.node.routing import Router
+from message_queue.node.routing.forwarding import ForwardHandler
+from message_queue.node.routing.peer_table import PeerTable
+from message_queue.node.routing.routing import Router
 
 LOCAL, REMOTE = 0, 1  # Node positions.
 
@@ -36,8 +36,8 @@ LOCAL, REMOTE = 0, 1  # Node positions.
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Prevent operations from timing out on a slow machine."""
-    monkeypatch.setattr("message_queue.node.routing.LEADER_WAIT_S", 60.0)
-    monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("message_queue.node.routing.routing.LEADER_WAIT_S", 60.0)
+    monkeypatch.setattr("message_queue.node.routing.routing.RESPONSE_TIMEOUT_S", 60.0)
 
 
 class FakeLeader:
@@ -196,7 +196,7 @@ async def test_retry_queue_is_limited_by_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each body is one byte, so five produces can wait for a leader and the rest are rejected."""
-    monkeypatch.setattr("message_queue.node.routing.MAX_WAITING_BYTES", 5)
+    monkeypatch.setattr("message_queue.node.routing.routing.MAX_WAITING_BYTES", 5)
     cluster = FakeCluster()
     for _ in range(8):
         cluster.produce()
@@ -225,7 +225,7 @@ async def run_iterations(cluster: FakeCluster) -> None:
 async def test_wait_for_leader_counts_toward_response_timeout(
     owner: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("message_queue.node.routing.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = FakeCluster()
     callbacks: list[ResponseCallback] = []
     cluster.begin = lambda _partition, _op, respond: callbacks.append(respond)
@@ -244,7 +244,7 @@ async def test_wait_for_leader_counts_toward_response_timeout(
 async def test_purge_does_not_time_out_while_leader_is_unchanged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("message_queue.node.routing.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = FakeCluster()
     owners = [REMOTE, REMOTE, None, REMOTE, LOCAL]  # None is a route that has lapsed.
     cluster.leader = lambda _partition: owners.pop(0)

@@ -15,7 +15,7 @@ from message_queue.core.messages import (
     is_valid_message,
     put_entry,
 )
-from message_queue.node.spare_buffer import (
+from message_queue.node.pacing.spare_buffer import (
     MAX_CHECKS,
     MAX_DELAYED_BYTES,
     Outgoing,

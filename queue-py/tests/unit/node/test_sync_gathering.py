@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from message_queue.node import sync_gathering
-from message_queue.node.sync_gathering import SyncGatherer
+from message_queue.node.pacing import sync_gathering
+from message_queue.node.pacing.sync_gathering import SyncGatherer
 from queue_support.solo_partition import until
 
 SELF, PEER, OTHER = range(3)

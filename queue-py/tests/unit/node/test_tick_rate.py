@@ -16,8 +16,8 @@ import pytest_asyncio
 
 from message_queue.clock import monotonic_ms
 from message_queue.core.replication import Effects, LeadershipLost
-from message_queue.node import tick_schedule
 from message_queue.node.node import QueueNode
+from message_queue.node.pacing import tick_schedule
 from queue_support.isolated_node import isolated_node
 
 

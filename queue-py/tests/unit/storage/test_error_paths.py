@@ -16,8 +16,9 @@ import pytest
 from msgspec.structs import replace
 
 from message_queue.core.messages import ReplicaStatus
-from message_queue.storage import extent, scan, segments, snapshot
+from message_queue.storage import extent, segments, snapshot
 from message_queue.storage import log as log_module
+from message_queue.storage.integrity import scan
 from message_queue.storage.log import Fsync, SegmentLog
 from message_queue.storage.recovery import recover
 from message_queue.storage.segments import LogFrame, list_segments, segment_path

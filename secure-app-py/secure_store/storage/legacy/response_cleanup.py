@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 
-from secure_store.core.idempotency import strip_value
-from secure_store.core.kv import CorruptDataError
-from secure_store.storage.database import Database
+from secure_store.core.data.idempotency import strip_value
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.storage.database.database import Database
 
 log = logging.getLogger(__name__)
 

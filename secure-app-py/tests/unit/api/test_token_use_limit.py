@@ -4,9 +4,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from secure_store.api import access
-from secure_store.core.kv import MissingError
-from secure_store.core.plan import OperationFailedError
+from secure_store.api.pipeline import access
+from secure_store.core.data.kv import MissingError
+from secure_store.core.data.plan import OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 

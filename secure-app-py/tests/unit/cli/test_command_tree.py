@@ -18,8 +18,8 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from secure_store.cli import script
-from secure_store.cli.doctor import doctor_command
 from secure_store.cli.main import main
+from secure_store.cli.maintenance.doctor import doctor_command
 from secure_store.config import Config
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.config.settings import HelpRequested, load
@@ -178,7 +178,11 @@ def test_help_imports_no_admin_command() -> None:
     )
     service_dir = Path(script.__file__).parents[2]
     output = subprocess.check_output([sys.executable, "-c", code], cwd=service_dir, text=True)
-    heavy_modules = {"secure_store.cli.doctor", "secure_store.cli.tokens", "secure_store.server"}
+    heavy_modules = {
+        "secure_store.cli.maintenance.doctor",
+        "secure_store.cli.access.tokens",
+        "secure_store.server",
+    }
     assert "secure_store.cli.main" in output.split()
     assert heavy_modules.isdisjoint(output.split())
 

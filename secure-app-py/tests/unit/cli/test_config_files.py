@@ -16,7 +16,7 @@ from secure_store import config
 from secure_store.cli import script
 from secure_store.cli.remote import read_token
 from secure_store.config import Config, ConfigError
-from secure_store.core.policy import Effect
+from secure_store.core.access.policy import Effect
 from secure_store.server import load_keyring
 from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.keyring import make_master_key, read_master_key

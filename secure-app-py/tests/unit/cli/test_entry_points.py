@@ -11,8 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from secure_store import config
-from secure_store.cli import keys, script
+from secure_store.cli import script
 from secure_store.cli.main import main
+from secure_store.cli.maintenance import keys
 from secure_store.vendor.nodekit.system import process
 
 

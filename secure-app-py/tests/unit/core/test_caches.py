@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from secure_store.core.policy import MAX_CACHED_DECISIONS, Effect, PolicySet, Rule
+from secure_store.core.access.policy import MAX_CACHED_DECISIONS, Effect, PolicySet, Rule
 
 
 def test_policy_change_invalidates_cached_decisions() -> None:

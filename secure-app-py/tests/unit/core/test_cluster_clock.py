@@ -9,12 +9,12 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from secure_store.core.changes import PutValue, encode_changes
-from secure_store.core.cluster_clock import WINDOW_MS, ConservativeClock
-from secure_store.core.effects import DurableState
-from secure_store.core.records import EMPTY_LOG, next_record
-from secure_store.core.tokens import TokenSet
-from secure_store.storage.database import Database
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.data.changes import PutValue, encode_changes
+from secure_store.core.data.cluster_clock import WINDOW_MS, ConservativeClock
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.records import EMPTY_LOG, next_record
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 
 HOUR_MS = 3_600_000

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from secure_store.core.changes import PutPolicy, encode_changes
-from secure_store.core.internal_keys import APPROLES_PREFIX
-from secure_store.core.policy import VERBS, Effect, PolicySet, Rule
+from secure_store.core.access.policy import VERBS, Effect, PolicySet, Rule
+from secure_store.core.data.changes import PutPolicy, encode_changes
+from secure_store.core.data.internal_keys import APPROLES_PREFIX
 
 DELETE = Rule("app/*", ("delete",))
 

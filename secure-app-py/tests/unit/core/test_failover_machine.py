@@ -6,8 +6,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from secure_store.core import machine
-from secure_store.core.effects import (
+from secure_store.core.replication import machine
+from secure_store.core.replication.effects import (
     DurableState,
     Effects,
     Event,
@@ -19,10 +19,18 @@ from secure_store.core.effects import (
     VerdictReceived,
     WritesArrived,
 )
-from secure_store.core.messages import Ack, Hello, LeaseRequest, Mode, Records, Role, Welcome
-from secure_store.core.pair import Phase
-from secure_store.core.records import EMPTY_LOG, Position, next_record
-from secure_store.core.witness import Outcome, Verdict, WitnessRecord
+from secure_store.core.replication.messages import (
+    Ack,
+    Hello,
+    LeaseRequest,
+    Mode,
+    Records,
+    Role,
+    Welcome,
+)
+from secure_store.core.replication.pair import Phase
+from secure_store.core.replication.records import EMPTY_LOG, Position, next_record
+from secure_store.core.replication.witness import Outcome, Verdict, WitnessRecord
 
 FIRST = next_record("c", EMPTY_LOG, 1, b"1")
 SECOND = next_record("c", FIRST.position, 1, b"2")

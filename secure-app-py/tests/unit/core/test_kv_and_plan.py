@@ -6,16 +6,17 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from secure_store.core import kv
-from secure_store.core.changes import (
+from secure_store.core.access.tokens import RETENTION_MS, TokenSet
+from secure_store.core.data import kv
+from secure_store.core.data.changes import (
     CacheResponse,
     KeySettings,
     PutToken,
     decode_changes,
     encode_changes,
 )
-from secure_store.core.kv import KeyState, MissingError, Version, VersionConflictError
-from secure_store.core.plan import (
+from secure_store.core.data.kv import KeyState, MissingError, Version, VersionConflictError
+from secure_store.core.data.plan import (
     AddOp,
     CheckOp,
     DeleteOp,
@@ -31,7 +32,6 @@ from secure_store.core.plan import (
     Write,
     plan,
 )
-from secure_store.core.tokens import RETENTION_MS, TokenSet
 
 
 class InMemoryStore:

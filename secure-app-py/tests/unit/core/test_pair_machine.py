@@ -11,9 +11,9 @@ from collections import deque
 
 import pytest
 
-from secure_store.core import machine
-from secure_store.core.admission import rejection_reason
-from secure_store.core.effects import (
+from secure_store.core.replication import machine
+from secure_store.core.replication.admission import rejection_reason
+from secure_store.core.replication.effects import (
     DurableState,
     Effects,
     Fetched,
@@ -27,9 +27,9 @@ from secure_store.core.effects import (
     WritesArrived,
     WritesPlanned,
 )
-from secure_store.core.messages import HandoverReady, Hello, Mode, Reject, Role
-from secure_store.core.pair import Phase
-from secure_store.core.records import EMPTY_LOG, Position, follows, next_record
+from secure_store.core.replication.messages import HandoverReady, Hello, Mode, Reject, Role
+from secure_store.core.replication.pair import Phase
+from secure_store.core.replication.records import EMPTY_LOG, Position, follows, next_record
 from store_support.invariants import check_node
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from secure_store.core.policy import (
+from secure_store.core.access.policy import (
     VERBS,
     CompiledRules,
     Effect,
@@ -23,7 +23,7 @@ from secure_store.core.policy import (
     is_allowed,
     matches,
 )
-from secure_store.core.privilege_check import allow_any_key_below, exceeds_permissions
+from secure_store.core.access.privilege_check import allow_any_key_below, exceeds_permissions
 
 
 @pytest.mark.parametrize(

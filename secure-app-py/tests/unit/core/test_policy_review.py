@@ -8,8 +8,8 @@ from random import Random
 import msgspec
 import pytest
 
-from secure_store.core.policy import VERBS, Effect, PolicySet, Rule, matches
-from secure_store.core.policy_review import MAX_WARNINGS, review_change
+from secure_store.core.access.policy import VERBS, Effect, PolicySet, Rule, matches
+from secure_store.core.access.policy_review import MAX_WARNINGS, review_change
 
 KEYS = ["/".join(key) for depth in (1, 2, 3, 4) for key in product("abx", repeat=depth)]
 

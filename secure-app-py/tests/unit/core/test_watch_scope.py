@@ -6,8 +6,8 @@ from itertools import combinations, product
 
 import pytest
 
-from secure_store.core.policy import CompiledRules, Effect, Rule
-from secure_store.core.watch_scope import UNRESTRICTED, compute_scope
+from secure_store.core.access.policy import CompiledRules, Effect, Rule
+from secure_store.core.access.watch_scope import UNRESTRICTED, compute_scope
 
 PATTERNS = ("*", "+", "a", "ab", "a/*", "ab/*", "+/*", "a/+", "+/a", "a/ab", "a/a/*", "b/*")
 KEYS = ["/".join(path) for n in (1, 2, 3) for path in product(("a", "ab", "b", ""), repeat=n)]

@@ -8,10 +8,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from secure_store.core import witness
-from secure_store.core.effects import DurableState
-from secure_store.core.messages import Role
-from secure_store.core.witness import LEASE_MS, Claim, Outcome, Renew, WitnessRecord, WitnessState
+from secure_store.core.replication import witness
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.messages import Role
+from secure_store.core.replication.witness import (
+    LEASE_MS,
+    Claim,
+    Outcome,
+    Renew,
+    WitnessRecord,
+    WitnessState,
+)
 from secure_store.witness.record_file import COPY_NAME, FILE_NAME, load_record, save_record
 
 IN_STEP = WitnessRecord("w", "cluster", epoch=1, primary_id="a", revision=2, replica_id="b")

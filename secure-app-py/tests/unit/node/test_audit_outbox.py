@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 from secure_store.core.audit import AuditWatermark, VerifyCode, verify
-from secure_store.core.changes import AuditInfo, PutValue, encode_changes
-from secure_store.core.records import EMPTY_LOG, Record, next_record
+from secure_store.core.data.changes import AuditInfo, PutValue, encode_changes
+from secure_store.core.replication.records import EMPTY_LOG, Record, next_record
 from secure_store.node.audit_outbox import MAX_LINES_AFTER_WATERMARK, AuditOutbox
-from secure_store.storage.audit_files import raw_lines
-from secure_store.storage.audit_log import AuditLog
+from secure_store.storage.audit.audit_files import raw_lines
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 
 KEY = b"m" * 32

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from secure_store.core.changes import CacheResponse, PutToken, PutValue
-from secure_store.core.plan import SetOp, Write
+from secure_store.core.data.changes import CacheResponse, PutToken, PutValue
+from secure_store.core.data.plan import SetOp, Write
 from secure_store.node.engine import Engine
-from secure_store.storage.database import Database
+from secure_store.storage.database.database import Database
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from store_support.database import make_database, make_records

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core import plan
-from secure_store.core.changes import Genesis, decode_changes, encode_changes
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.records import EMPTY_LOG, Position, Record, next_record
-from secure_store.core.tokens import TokenSet
-from secure_store.storage.database import Database
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.data import plan
+from secure_store.core.data.changes import Genesis, decode_changes, encode_changes
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.replication.records import EMPTY_LOG, Position, Record, next_record
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.view import StoreView
 from testkit.sim import seeds

@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from secure_store import background
-from secure_store.core import kv
-from secure_store.core.plan import OperationFailedError, Write
+from secure_store.core.data import kv
+from secure_store.core.data.plan import OperationFailedError, Write
 from secure_store.metrics import Metrics
 from secure_store.node import expiry
 from secure_store.node.expiry import ExpirySweeper

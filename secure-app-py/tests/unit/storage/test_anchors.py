@@ -6,7 +6,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
-from secure_store.storage.anchors import AnchorFile, read_anchors
+from secure_store.storage.audit.anchors import AnchorFile, read_anchors
 
 
 def test_incomplete_line_does_not_corrupt_next_checkpoint(tmp_path: Path) -> None:

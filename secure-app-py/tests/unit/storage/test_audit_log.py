@@ -22,11 +22,11 @@ import pytest
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder, VerifyCode, verify
-from secure_store.storage import audit_files, audit_log, audit_worker
-from secure_store.storage.anchors import AnchorError, AnchorFile, read_anchors
-from secure_store.storage.audit_archive import archive, read_start_marker
-from secure_store.storage.audit_files import Sink, raw_lines, read_entries, segments
-from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
+from secure_store.storage.audit import audit_files, audit_log, audit_worker
+from secure_store.storage.audit.anchors import AnchorError, AnchorFile, read_anchors
+from secure_store.storage.audit.audit_archive import archive, read_start_marker
+from secure_store.storage.audit.audit_files import Sink, raw_lines, read_entries, segments
+from secure_store.storage.audit.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.keyring import Keyring
 from testkit.cluster import until
 

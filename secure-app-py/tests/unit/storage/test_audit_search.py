@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder
-from secure_store.storage.audit_files import search_entries, segment_path
+from secure_store.storage.audit.audit_files import search_entries, segment_path
 
 LINES = 50
 

@@ -10,10 +10,10 @@ from unittest import mock
 
 import pytest
 
-from secure_store.core.changes import PutValue
-from secure_store.core.messages import Role
+from secure_store.core.data.changes import PutValue
+from secure_store.core.replication.messages import Role
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
-from secure_store.storage.database import Database
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 from store_support.database import MASTER, VALUE, make_database, make_records
 

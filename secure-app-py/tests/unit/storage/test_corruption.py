@@ -24,10 +24,10 @@ from secure_store.core.audit import (
     VerifyCode,
     verify,
 )
-from secure_store.core.kv import CorruptDataError
-from secure_store.storage.anchors import AnchorError, AnchorFile, read_anchors
-from secure_store.storage.audit_files import raw_lines
-from secure_store.storage.database import Database
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.storage.audit.anchors import AnchorError, AnchorFile, read_anchors
+from secure_store.storage.audit.audit_files import raw_lines
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 from store_support.database import make_database, read_contents
 

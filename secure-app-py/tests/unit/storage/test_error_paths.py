@@ -17,19 +17,20 @@ from msgspec.structs import replace
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import Checkpoint
-from secure_store.core.changes import PutValue
-from secure_store.core.effects import Repair
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.messages import Role
-from secure_store.storage import anchors, backup
-from secure_store.storage.commit_marker import MarkerFile, read_marker
-from secure_store.storage.connection import SCHEMA_VERSION
-from secure_store.storage.database import Database
-from secure_store.storage.inspection import find_unusable_data, inspect_data
+from secure_store.core.data.changes import PutValue
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.replication.effects import Repair
+from secure_store.core.replication.messages import Role
+from secure_store.storage import backup
+from secure_store.storage.audit import anchors
+from secure_store.storage.database.connection import SCHEMA_VERSION
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity.commit_marker import MarkerFile, read_marker
+from secure_store.storage.integrity.inspection import find_unusable_data, inspect_data
+from secure_store.storage.integrity.rescue import save_database
+from secure_store.storage.integrity.salvage import salvage
 from secure_store.storage.keyring import Keyring, make_master_key, open_keyring, read_master_key
-from secure_store.storage.reencryption import ReencryptionJob
-from secure_store.storage.rescue import save_database
-from secure_store.storage.salvage import salvage
+from secure_store.storage.writer.reencryption import ReencryptionJob
 from secure_store.vendor.nodekit.lifecycle.facts import Condition
 from secure_store.vendor.nodekit.system import files
 from store_support.database import MASTER, VALUE, make_database, make_records, read_contents

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.changes import AuditInfo, PutValue, encode_changes
-from secure_store.core.effects import DurableState
-from secure_store.core.records import EMPTY_LOG, Position, next_record
+from secure_store.core.data.changes import AuditInfo, PutValue, encode_changes
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.records import EMPTY_LOG, Position, next_record
 from secure_store.node.audit_outbox import AuditOutbox
-from secure_store.storage.audit_log import AuditLog
-from secure_store.storage.database import Database
+from secure_store.storage.audit.audit_log import AuditLog
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity.rollback import detect_rollback
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.rollback import detect_rollback
 
 
 class NodeFiles:

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.changes import CacheResponse, PutValue
+from secure_store.core.data.changes import CacheResponse, PutValue
 from secure_store.storage import keyring as keyring_module
-from secure_store.storage import reencryption
-from secure_store.storage.database import Database
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import (
     Keyring,
     make_master_key,
@@ -18,7 +17,8 @@ from secure_store.storage.keyring import (
     read_master_key,
     replace_master,
 )
-from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.writer import reencryption
+from secure_store.storage.writer.reencryption import ReencryptionJob
 from secure_store.vendor.nodekit.system import files
 from store_support.database import MASTER, make_database, make_records, read_contents
 

@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
-from secure_store.core.changes import CacheResponse, Change, Destroy, PutValue
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.tokens import TokenSet
-from secure_store.storage import compact_sets
-from secure_store.storage.database import Database
-from secure_store.storage.reencryption import ReencryptionJob
-from secure_store.storage.scan import Scan
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.data.changes import CacheResponse, Change, Destroy, PutValue
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity import compact_sets
+from secure_store.storage.integrity.scan import Scan
+from secure_store.storage.writer.reencryption import ReencryptionJob
 from store_support.database import make_database, make_records, read_contents
 
 SCOPE = b"s" * 32

@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 
 from secure_store.config import ConfigError
-from secure_store.core.changes import (
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.data.changes import (
     CacheResponse,
     Destroy,
     PutPolicy,
     PutValue,
     UseToken,
 )
-from secure_store.core.effects import DurableState
-from secure_store.core.kv import CorruptDataError
-from secure_store.core.messages import Role
-from secure_store.core.tokens import TokenSet
-from secure_store.storage.database import Database
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.messages import Role
+from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring, make_master_key, read_master_key
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.system.files import is_private

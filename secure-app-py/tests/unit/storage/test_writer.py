@@ -18,8 +18,9 @@ from pathlib import Path
 
 import pytest
 
+from secure_store.core.access.tokens import TokenSet
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.changes import (
+from secure_store.core.data.changes import (
     CacheResponse,
     Change,
     Destroy,
@@ -28,16 +29,15 @@ from secure_store.core.changes import (
     PutValue,
     RevokeToken,
 )
-from secure_store.core.effects import AppendLog, DurableState, SaveState
-from secure_store.core.kv import apply
-from secure_store.core.records import Record
-from secure_store.core.tokens import TokenSet
-from secure_store.storage import backlog, commit_scheduler, writer, writer_thread
-from secure_store.storage.database import Database
+from secure_store.core.data.kv import apply
+from secure_store.core.replication.effects import AppendLog, DurableState, SaveState
+from secure_store.core.replication.records import Record
+from secure_store.storage.database.database import Database
+from secure_store.storage.database.state_tables import DecidedRecord
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.reencryption import ReencryptionJob
-from secure_store.storage.state_tables import DecidedRecord
-from secure_store.storage.writer import Writer
+from secure_store.storage.writer import backlog, commit_scheduler, writer, writer_thread
+from secure_store.storage.writer.reencryption import ReencryptionJob
+from secure_store.storage.writer.writer import Writer
 from store_support.database import MASTER, make_database, make_records
 from testkit.cluster import until
 

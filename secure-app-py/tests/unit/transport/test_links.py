@@ -18,7 +18,7 @@ import pytest
 from secure_store import config
 from secure_store.client.trust import Trust
 from secure_store.config import ConfigError
-from secure_store.core.messages import Ping, SnapshotRows
+from secure_store.core.replication.messages import Ping, SnapshotRows
 from secure_store.metrics import Metrics
 from secure_store.transport import tls
 from secure_store.transport.link import PEER_PATH, ReplicationLinks, resolve_peer_url

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from lock_manager.client.claims import CallerClaim
-from lock_manager.vendor.nodekit.client.background import start_native_thread
+from lock_manager.vendor.nodekit.client.runtime.background import start_native_thread
 
 MIN_COLLECTION_INTERVAL_S = 1.0
 MAX_COLLECTION_CPU_SHARE = 0.02

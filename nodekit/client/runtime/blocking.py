@@ -1,0 +1,429 @@
+"""Blocking wrappers around asyncio clients, for Django, Celery and plain scripts.
+
+Any number of threads or greenlets may use a blocking client concurrently. It connects on first use,
+and a forked child reconnects without affecting its parent. There are two kinds of wrapper.
+
+A client that performs all its I/O through a `NodeGroup` runs in the calling thread. It is given a
+`SocketTransport`, and its methods are wrapped with `wrap_inline`:
+
+    class CacheClient(Wrapped[client.CacheClient]):
+        get = wrap_inline(client.CacheClient.get)
+
+A client that needs tasks or timers runs on the background event loop:
+
+    class QueueClient(Blocking[client.QueueClient]):
+        @signature_of(client.QueueClient)
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(partial(client.QueueClient, *args, **kwargs))
+
+        produce = wrap_coroutine(client.QueueClient.produce)
+        consume = wrap_iterator(client.QueueClient.consume, Message)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import functools
+import logging
+import os
+import sys
+import threading
+import weakref
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from contextvars import Context, copy_context
+from types import AsyncGeneratorType, TracebackType
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+
+from ..transport.socket_transport import run_inline
+from . import forking
+from .background import Pending, green_library, shared_loop
+
+log = logging.getLogger(__name__.replace(".runtime.", "."))
+
+EXIT_TIMEOUT_S = 10.0  # Time allowed for closing each client at interpreter exit.
+
+P = ParamSpec("P")
+T = TypeVar("T")
+S = TypeVar("S")
+C = TypeVar("C")
+# Covariance lets type checkers accept the methods that a wrapped client inherits.
+C_co = TypeVar("C_co", covariant=True)
+M = TypeVar("M", bound=AbstractAsyncContextManager[Any])
+
+_clients: weakref.WeakSet[Blocking[Any]] = weakref.WeakSet()
+
+
+# --- The background event loop ---
+
+
+def _prepare(coroutine: Coroutine[Any, Any, T]) -> Pending[T]:
+    try:
+        # Daemon threads no longer run during finalization, so a caller would wait forever.
+        if sys.is_finalizing():
+            raise RuntimeError("cannot use a blocking client while the interpreter is finalizing")
+        background = shared_loop()
+        if background.is_current:
+            raise RuntimeError("a blocking client cannot be called from its own event loop")
+    except RuntimeError:
+        coroutine.close()
+        raise
+    return Pending(background, coroutine)
+
+
+def submit(coroutine: Coroutine[Any, Any, T]) -> Pending[T]:
+    """Schedule a coroutine on the background loop, in a copy of the caller's context."""
+    pending = _prepare(coroutine)
+    pending.start()
+    return pending
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on the background loop and return its result. Ctrl-C cancels it."""
+    pending = _prepare(coroutine)
+    try:
+        pending.start()
+        return pending.result()
+    finally:
+        pending.cancel()  # This has no effect if the coroutine has finished.
+
+
+@forking.after_fork
+def _after_fork_in_child() -> None:
+    for client in list(_clients):
+        client.reset_state()
+
+
+def _at_exit() -> None:
+    """Close the clients. The loop keeps running, because later exit handlers may need it."""
+    forking.check()
+    for client in filter(lambda client: client.closes_at_exit, list(_clients)):
+        try:
+            client.close(within_s=EXIT_TIMEOUT_S)
+        except Exception as exc:  # noqa: BLE001 - the remaining clients must still be closed
+            log.warning("could not close %r cleanly: %s", client, str(exc) or type(exc).__name__)
+
+
+atexit.register(_at_exit)
+
+
+def set_result_if_pending(future: asyncio.Future[T], result: T) -> None:
+    """Set the result of a future on the background loop, unless it is already done."""
+    if not future.done():
+        future.set_result(result)
+
+
+# --- Base classes ---
+
+
+class Wrapped(Generic[C_co]):
+    """Base class for blocking wrappers around an asynchronous object."""
+
+    def inner(self) -> C_co:
+        """Return the wrapped asynchronous object."""
+        raise NotImplementedError
+
+
+class Blocking(Wrapped[M]):
+    """Base class for blocking clients.
+
+    `factory` creates the asynchronous client, which must be an asynchronous context manager. Close
+    the wrapper with `close` or a `with` block. Otherwise it is closed at interpreter exit.
+    """
+
+    closes_at_exit = True
+    """Whether to close the client automatically at interpreter exit.
+
+    Set this to False if closing needs a thread pool, because Python shuts those down first.
+    """
+
+    def __init__(self, factory: Callable[[], M]) -> None:
+        forking.check()
+        self._factory = factory
+        self.reset_state()
+        _clients.add(self)
+
+    def reset_state(self) -> None:
+        """Reset to the unopened state without closing the asynchronous client.
+
+        This is used after a fork.
+        """
+        if getattr(self, "_client", None) is not None:
+            forking.abandon(self._client)
+        self._open_locks: dict[str | None, threading.RLock] = {}
+        self._client: M | None = None
+        # The number of active `with` blocks in all threads. The last to exit closes the client.
+        self._with_depth = 0
+
+    be_closed = reset_state  # The name in earlier releases.
+
+    @property
+    def _open_lock(self) -> threading.RLock:
+        """The lock for opening and closing.
+
+        It is replaced once gevent or eventlet is active, because a lock from before that treats all
+        greenlets as one owner. With `--preload`, gunicorn patches after the client was created.
+        """
+        forking.check()
+        return self._open_locks.setdefault(green_library(), threading.RLock())
+
+    def inner(self) -> M:
+        """Return the asynchronous client, and open it first if necessary."""
+        forking.check()
+        if (client := self._client) is not None:
+            return client
+        with self._open_lock:
+            if self._client is None:
+                client = self._factory()
+                run(_enter(client))
+                self._client = client
+            return self._client
+
+    def close(self, within_s: float | None = None) -> None:
+        """Release the client's resources and disconnect. The client reconnects if it is used again.
+
+        Args:
+            within_s: Maximum time to wait, in seconds. None waits indefinitely.
+
+        Raises:
+            TimeoutError: The client did not close in time.
+        """
+        with self._open_lock:
+            client, self._client = self._client, None
+        if client is not None:
+            submit(_exit(client, None)).result(within_s)
+
+    def __enter__(self) -> Self:
+        with self._open_lock:
+            self.inner()
+            self._with_depth += 1
+        return self
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        with self._open_lock:
+            # The depth can already be 0 in a forked child, which exits the blocks that its parent
+            # entered.
+            self._with_depth = max(0, self._with_depth - 1)
+            if not self._with_depth:
+                self.close()
+
+
+async def _enter(manager: AbstractAsyncContextManager[T]) -> T:
+    return await manager.__aenter__()
+
+
+async def _exit(
+    manager: AbstractAsyncContextManager[Any], error: BaseException | None
+) -> bool | None:
+    traceback = error.__traceback__ if error is not None else None
+    return await manager.__aexit__(type(error) if error is not None else None, error, traceback)
+
+
+# --- Method wrappers ---
+
+
+def signature_of(
+    cls: Callable[P, object],
+) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+    """Return a decorator that gives an `__init__` method the signature and docstring of `cls`."""
+
+    def decorate(function: Callable[..., None]) -> Callable[Concatenate[Any, P], None]:
+        return functools.wraps(cls.__init__)(function)
+
+    return decorate
+
+
+def wrap_coroutine(
+    function: Callable[Concatenate[C, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Wrapped[C], P], T]:
+    """Wrap a coroutine method as a blocking method."""
+
+    @functools.wraps(function)
+    def call(self: Wrapped[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run(function(self.inner(), *args, **kwargs))
+
+    return call
+
+
+def wrap_inline(
+    function: Callable[Concatenate[C, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Wrapped[C], P], T]:
+    """Wrap a coroutine method that uses only a `SocketTransport`. It runs in the calling thread."""
+
+    @functools.wraps(function)
+    def call(self: Wrapped[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run_inline(function(self.inner(), *args, **kwargs))
+
+    return call
+
+
+def wrap_inline_iterator(
+    function: Callable[Concatenate[C, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Wrapped[C], P], Generator[T, None, None]]:
+    """Wrap an asynchronous generator method that uses only a `SocketTransport`."""
+
+    @functools.wraps(function)
+    def call(self: Wrapped[C], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+        return iterate_inline(function(self.inner(), *args, **kwargs))
+
+    return call
+
+
+def iterate_inline(source: AsyncIterator[T]) -> Generator[T, None, None]:
+    """Iterate in the calling thread over a generator that uses only a `SocketTransport`."""
+    try:
+        while (item := run_inline(_next(source))) is not None:
+            yield item[0]
+    finally:
+        if isinstance(source, AsyncGenerator):
+            run_inline(_close_when_idle(source))
+
+
+def wrap_method(
+    function: Callable[Concatenate[C, P], T],
+) -> Callable[Concatenate[Wrapped[C], P], T]:
+    """Wrap a synchronous method that is not thread-safe, so that it runs on the background loop."""
+
+    async def call_on_loop(inner: C, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return function(inner, *args, **kwargs)
+
+    return functools.wraps(function)(wrap_coroutine(call_on_loop))
+
+
+def identity(value: T) -> T:
+    """Return the value unchanged. Pass this as `wrap` if results need no wrapper."""
+    return value
+
+
+def wrap_iterator(
+    function: Callable[Concatenate[C, P], AsyncIterator[T]], wrap: Callable[[T], S]
+) -> Callable[Concatenate[Wrapped[C], P], Generator[S, None, None]]:
+    """Wrap an asynchronous generator method as a generator that yields `wrap(item)`."""
+
+    @functools.wraps(function)
+    def call(self: Wrapped[C], /, *args: P.args, **kwargs: P.kwargs) -> Generator[S, None, None]:
+        source = function(self.inner(), *args, **kwargs)
+        pid = os.getpid()
+        try:
+            while (item := run(_next(source))) is not None:
+                yield wrap(item[0])
+        finally:
+            # A forked child must not close its parent's generator.
+            if isinstance(source, AsyncGenerator) and os.getpid() == pid:
+                _close_generator(source)
+
+    return call
+
+
+def _close_generator(source: AsyncGenerator[Any, Any]) -> None:
+    """Close a generator. The garbage collector may call this on any thread and during shutdown."""
+    if sys.is_finalizing():
+        return
+    if shared_loop().is_current:
+        Pending(shared_loop(), _close_when_idle(source)).start()
+    else:
+        run(_close_when_idle(source))
+
+
+async def _close_when_idle(source: AsyncGenerator[Any, Any]) -> None:
+    # After an interrupt, the generator is still handling the cancellation of its last step.
+    while isinstance(source, AsyncGeneratorType) and source.ag_running:  # noqa: ASYNC110 - a generator offers no event to wait for
+        await asyncio.sleep(0.001)
+    await source.aclose()
+
+
+async def _next(source: AsyncIterator[T]) -> tuple[T] | None:
+    """Return the next item in a tuple, or None at the end. The tuple allows None as an item."""
+    try:
+        return (await anext(source),)
+    except StopAsyncIteration:
+        return None
+
+
+@contextmanager
+def enter_blocking(manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
+    """Enter an asynchronous context manager for the duration of a `with` block.
+
+    An exception from the block propagates even if the manager raises another one when it exits. A
+    child that is forked inside the block does not exit the manager, which belongs to the parent.
+    """
+    pid = os.getpid()
+    block = _BackgroundBlock(manager)
+    pending = _prepare(block.run())
+    try:
+        pending.start()
+        value, context = run(block.wait_until_entered())
+        # As with `async with`, the block sees context variables that the manager set.
+        for variable, manager_value in context.items():
+            if variable.get(None) is not manager_value:
+                variable.set(manager_value)
+        try:
+            yield value
+        except GeneratorExit:
+            raise  # An interrupt kept the `with` statement from exiting, so cancel the task.
+        except BaseException as error:
+            if os.getpid() != pid or not block.exit_with_error(pending, error):
+                raise
+        else:
+            if os.getpid() == pid:
+                block.request_exit(None)
+                pending.result()
+    finally:
+        if os.getpid() == pid and not block.is_exiting:
+            pending.cancel()
+
+
+class _BackgroundBlock(Generic[T]):
+    """An `async with` statement on the background loop, whose body runs in another thread.
+
+    One task enters and exits the manager, because the manager may store or cancel that task.
+    """
+
+    def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
+        self.is_exiting = False
+        self._manager = manager
+        self._entered: asyncio.Future[tuple[T, Context]]
+        self._exit_request: asyncio.Future[BaseException | None]
+
+    async def run(self) -> bool | None:
+        """Run the statement. Return a true value if the manager suppressed an exception."""
+        loop = asyncio.get_running_loop()
+        self._entered, self._exit_request = loop.create_future(), loop.create_future()
+        try:
+            value = await self._manager.__aenter__()
+        except BaseException as exc:
+            if not self._entered.done():
+                self._entered.set_exception(exc)
+            raise
+        set_result_if_pending(self._entered, (value, copy_context()))
+        try:
+            error = await self._exit_request
+        except asyncio.CancelledError as cancelled:
+            if not await _exit(self._manager, cancelled):
+                raise
+            return True
+        return await _exit(self._manager, error)
+
+    async def wait_until_entered(self) -> tuple[T, Context]:
+        """Return the result of `__aenter__`, and a copy of the task's context variables."""
+        return await self._entered
+
+    def request_exit(self, error: BaseException | None) -> None:
+        shared_loop().call_soon(set_result_if_pending, self._exit_request, error)
+        self.is_exiting = True
+
+    def exit_with_error(self, pending: Pending[bool | None], error: BaseException) -> bool:
+        """Pass the block's exception to the manager, and return whether it was suppressed."""
+        self.request_exit(error)
+        try:
+            return bool(pending.result())
+        except Exception as exit_error:  # noqa: BLE001 - recorded on the exception that propagates
+            if exit_error is not error:
+                error.add_note(f"Leaving the block also raised {exit_error!r}")
+            return False

@@ -1,0 +1,108 @@
+"""The cluster-wide lists of queues and topics, which cover every partition or say that they do not.
+
+A list operation names one partition and is routed like any other operation. The node that leads
+that partition responds for all partitions that it serves, and names them. The request is repeated
+for the partitions that no response has covered, for example because they moved meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+from msgspec import Struct
+
+from message_queue.api.rendering import encode_json_list
+from message_queue.api.responses import format_topic
+from message_queue.core.operations import ListQueues, ListTopics, Operation, Response
+from message_queue.core.placement.ring import PARTITIONS
+from message_queue.node.topics.fanout import Fanout
+from message_queue.step_scheduler import iter_chunks
+
+RETRY_FOR_S: Final = 1.5
+"""How long failed requests are repeated. A failed leader is normally replaced within this time."""
+RETRY_S: Final = 0.05
+
+
+class _Share(Struct):
+    """One node's part of a list."""
+
+    partitions: list[int]
+    items: list[msgspec.Raw]
+
+
+_share_decoder: Final = msgspec.json.Decoder(_Share)
+
+
+class ListingNode(Protocol):
+    """The part of `QueueNode` that a listing uses."""
+
+    def leader(self, partition: int) -> int | None:
+        """Return the position of the partition's leader, if one is known."""
+
+    def is_cut_off(self) -> bool:
+        """Return whether the node has lost contact with a majority of the cluster."""
+
+    def execute(self, operation: Operation) -> Awaitable[Response]:
+        """Run an operation on the leader of its partition."""
+
+
+class ListingLeader(Protocol):
+    """The part of `PartitionLeader` that a listing uses."""
+
+    partition: int
+    fanout: Fanout
+
+    def queue_names(self) -> list[str]:
+        """Return the names of the queues in this partition."""
+
+    def queue_stats(self, queue: str) -> dict[str, object]:
+        """Return a queue's statistics."""
+
+
+async def list_share(leaders: Sequence[ListingLeader], op: ListQueues | ListTopics) -> Response:
+    """Return the response to a list operation, given the leaders that serve on this node."""
+    items = await encode_json_list(item for leader in leaders for item in _describe(leader, op))
+    partitions = msgspec.json.encode([leader.partition for leader in leaders])
+    return Response(200, b'{"partitions":%b,"items":%b}' % (partitions, items))
+
+
+def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[object]:
+    if isinstance(op, ListQueues):
+        return map(leader.queue_stats, leader.queue_names())
+    topics = leader.fanout.topics
+    return (
+        format_topic(topics.describe(topic, queues=op.queues))
+        for topic in list(topics.by_name.values())
+        if op.queues is None or not topic.subscribers.keys().isdisjoint(op.queues)
+    )
+
+
+async def collect(
+    node: ListingNode, operation: Callable[[int], ListQueues | ListTopics], name_field: str
+) -> tuple[dict[str, dict[str, Any]], bool]:
+    """Return the items of all partitions by name, and whether every partition is covered."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + RETRY_FOR_S
+    missing = set(range(PARTITIONS))
+    items: dict[str, dict[str, Any]] = {}
+    while True:
+        by_leader: dict[int | None, int] = {}
+        for partition in sorted(missing):
+            by_leader.setdefault(node.leader(partition), partition)
+        requests = [node.execute(operation(partition)) for partition in by_leader.values()]
+        has_failed = False
+        for response in await asyncio.gather(*requests):
+            if response.status != 200:
+                has_failed = True
+                continue
+            share = _share_decoder.decode(response.body)
+            missing.difference_update(share.partitions)
+            async for texts in iter_chunks(share.items):
+                items.update((item[name_field], item) for item in map(msgspec.json.decode, texts))
+        if not missing or (has_failed and (node.is_cut_off() or loop.time() >= deadline_s)):
+            return items, not missing
+        if has_failed:
+            await asyncio.sleep(RETRY_S)

@@ -1,0 +1,288 @@
+"""Authentication, authorization checks and the audit entry of each request.
+
+The *principal* is the identity and roles that a request's token stands for. A *dialect* supplies
+the token and error conventions of a route that emulates another product, such as Vault.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+import time
+from collections.abc import Mapping
+from urllib.parse import parse_qsl
+
+from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
+from secure_store.api.service import Service
+from secure_store.core.access.policy import Verb
+from secure_store.core.access.tokens import Principal
+from secure_store.core.data.changes import AuditInfo
+from secure_store.core.data.plan import OperationFailedError, UseTokenOp, Write
+from secure_store.vendor.nodekit.http.errors import ApiError
+
+REALM = 'Bearer realm="secure-store"'
+UNAUTHORIZED = "Authorization token required or invalid"
+FORBIDDEN = "Insufficient permissions"
+ESCALATION = "the requested roles have more permissions than this token"
+INVALID_LOGIN = "Invalid role ID or secret ID"
+TOO_MANY_INVALID_TOKENS = "Too many invalid tokens"
+VALUE_REMOVED = "The value was removed while it was being read"
+MAX_TOKEN_CHARACTERS = 512
+_TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
+# Matches the common targets that cannot contain a token, so that parsing can be skipped.
+_SIMPLE_TARGET = re.compile(r"[^?]*(?:\?(?:key|prefix|after|limit)=[A-Za-z0-9/._~:@-]*)?")
+
+
+def authenticate(context: RequestContext) -> None:
+    """Set `context.principal`, or raise a 400, 401 or 429 (RFC 6750, sections 2 and 3)."""
+    if _SIMPLE_TARGET.fullmatch(context.target) is None:
+        parameters = parse_qsl(context.target.partition("?")[2], keep_blank_values=True)
+        if not _TOKEN_PARAMETERS.isdisjoint(name.lower() for name, _ in parameters):
+            # Released `error` value: tokens are accepted only in a header.
+            raise _invalid_request_error("A token must not stand in the URL")
+    token = (
+        bearer_token(context.headers)
+        if context.dialect is None
+        else context.dialect.token(context.headers)
+    )
+    if not token:
+        raise ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": REALM})
+    authenticator = context.service.authenticator
+    principal = authenticator.authenticate(token) if len(token) <= MAX_TOKEN_CHARACTERS else None
+    if principal is None:
+        raise _count_invalid_token(context)
+    context.principal = principal
+
+
+def bearer_token(headers: Mapping[str, str]) -> str:
+    """Return the bearer token from the `Authorization` header, or "" if there is none."""
+    scheme, _, token = headers.get("Authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def reject_duplicate_authorization(values: list[str]) -> None:
+    """Raise a 400 if there is more than one `Authorization` header."""
+    if len(values) > 1:
+        raise _invalid_request_error("More than one Authorization header")
+
+
+def invalid_token_error() -> ApiError:
+    """Build the 401 for a token that is not valid."""
+    challenge = REALM + ', error="invalid_token"'
+    return ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": challenge})
+
+
+def _invalid_request_error(error: str) -> ApiError:
+    challenge = REALM + ', error="invalid_request"'
+    return ApiError(400, error, headers={"WWW-Authenticate": challenge})
+
+
+def _count_invalid_token(context: RequestContext) -> ApiError:
+    """Count an invalid token. Return a 401, or a 429 if the client has sent too many."""
+    service = context.service
+    wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
+    if not wait_ms:
+        return invalid_token_error()
+    return throttled_error(service, TOO_MANY_INVALID_TOKENS, wait_ms)
+
+
+def throttled_error(service: Service, error: str, wait_ms: int) -> ApiError:
+    """Build and count the 429 for a client that is over a rate limit."""
+    service.metrics.throttled += 1
+    return ApiError(429, error, headers={"Retry-After": str(math.ceil(wait_ms / 1000))})
+
+
+async def consume_token_use(context: RequestContext) -> None:
+    """Consume one use of a token that has a use limit, before the request runs.
+
+    The use is recorded in a replicated write. Until that write succeeds, the request is anonymous.
+
+    Raises:
+        ApiError: 421 on a replica, because only the primary counts uses. 401 if concurrent requests
+            have consumed the last use.
+    """
+    principal, context.principal = context.principal, ANONYMOUS
+    require_primary(context.service)
+    try:
+        await context.service.writes.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
+    except OperationFailedError:
+        raise _count_invalid_token(context) from None
+    context.principal = principal
+    reauthorize(context)
+
+
+def require(context: RequestContext, verb: Verb, key: str) -> None:
+    """Raise a 403 unless the principal may perform `verb` on `key`."""
+    if not context.service.authorizer.allows(context.principal, verb, key):
+        context.service.authorizer.log_denied(context.principal, verb, key)
+        raise forbidden_error()
+    context.permissions.append((verb, key))
+
+
+def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
+    """Raise a 401 or 403 if the request has lost its token or a permission while it was waiting.
+
+    Raise a 503 if the value that it has read is no longer readable. If `at_head` is true, undecided
+    records count too.
+    """
+    service, principal = context.service, context.principal
+    if not service.authenticator.is_still_valid(principal, at_head=at_head):
+        raise invalid_token_error()
+    for verb, key in context.permissions:
+        if not service.authorizer.allows(principal, verb, key, at_head=at_head):
+            service.authorizer.log_denied(principal, verb, key)
+            raise forbidden_error()
+    if context.value_read and not service.reader.is_readable(*context.value_read, at_head=at_head):
+        raise ApiError(503, VALUE_REMOVED, definite=True)
+
+
+def forbidden_error(reason: str = "") -> ApiError:
+    """Build a 403. All denials have the same body, so `reason` goes into `WWW-Authenticate`."""
+    challenge = REALM + ', error="insufficient_scope"'
+    if reason:
+        challenge += f', error_description="{reason}"'
+    return ApiError(403, FORBIDDEN, headers={"WWW-Authenticate": challenge})
+
+
+def require_primary(service: Service) -> None:
+    """Raise a 421 on a replica."""
+    if not service.routing.accepts_writes():
+        raise not_primary_error(service)
+
+
+def check_read_from(context: RequestContext) -> None:
+    """Raise a 421 on a replica if the request has the header `X-Read-From: primary`."""
+    if context.headers.get("X-Read-From") == "primary":
+        require_primary(context.service)
+
+
+def not_primary_error(service: Service) -> ApiError:
+    """Build the 421 that directs a client to the primary."""
+    routing = service.routing
+    error = ApiError(421, "Not the primary", primary=routing.primary_url())
+    if routing.accepts_writes() or routing.connected_primary_url():
+        return error
+    if service.health.rejects_links():
+        error.details["detail"] = (
+            "This replica stays disconnected until its own disk recovers. Send the request to the "
+            "primary."
+        )
+    else:
+        error.details["detail"] = (
+            "This node cannot reach the primary. Start the primary, or promote the replica if the "
+            "primary is lost."
+        )
+    return error
+
+
+def audit_outcome(status: int) -> str:
+    """Map an HTTP status to the audit outcome `allowed`, `denied` or `failed`."""
+    if status < 400:
+        return "allowed"
+    return "denied" if status in (401, 403, 429) else "failed"
+
+
+def audit_unavailable_error() -> ApiError:
+    """Build the 503 for requests that arrive while the audit log cannot be written."""
+    headers = {"Retry-After": "1"}
+    return ApiError(503, "Audit log unavailable", headers=headers, definite=True)
+
+
+def audit_request(
+    context: RequestContext, status: int, *, is_write: bool = False
+) -> asyncio.Future[None] | None:
+    """Append the request's audit entry, unless it already has one.
+
+    For denials and writes, return a future that completes when the entry is durable.
+    """
+    if context.is_audited:
+        return None
+    context.is_audited = True
+    service = context.service
+    service.metrics.unauthenticated += status == 401
+    service.metrics.forbidden += status == 403
+    if status == 401:
+        service.authorizer.log_unauthenticated(context.action)
+    if status == 503 and service.audit.unavailable_reason() is not None:
+        service.metrics.audit_refusals += 1
+        service.audit.count_rejection()
+        return None
+    principal, key = context.principal, service.audit_access.audit_key(context.key)
+    who, name, roles = principal.name, principal.token_name, ",".join(principal.roles)
+    if status == 200 and not is_write:
+        service.audit.append_read(
+            context.action, context.remote, context.request_id, who, key, name, roles
+        )
+        return None
+    outcome = audit_outcome(status)
+    return service.audit.append(
+        context.action,
+        addr=context.remote,
+        outcome=outcome,
+        request_id=context.request_id,
+        status=status,
+        who=who,
+        key=key,
+        name=name,
+        roles=roles,
+        detail=context.detail,
+        urgent=is_write or outcome == "denied",
+    )
+
+
+async def wait_for_audit(
+    context: RequestContext, durable: asyncio.Future[None], status: int
+) -> None:
+    """Wait until the audit entry is durable, or raise a 503.
+
+    If the request had succeeded, the 503 has `definite` set to false, because the write did happen.
+    """
+    try:
+        await durable  # The audit log fails this future if the disk fails or hangs.
+    except Exception as e:
+        context.service.metrics.audit_refusals += 1
+        error = audit_unavailable_error()
+        error.details["definite"] = audit_outcome(status) != "allowed"
+        raise error from e
+
+
+def build_audit_info(context: RequestContext) -> AuditInfo:
+    """Return the audit data to include in a write's log record."""
+    service = context.service
+    return AuditInfo(
+        service.node_id,
+        context.action,
+        context.remote,
+        service.audit_access.audit_key(context.key),
+        context.request_id,
+        time.time_ns() // 1_000_000,
+        context.principal.name,
+        context.principal.token_name,
+        ",".join(context.principal.roles),
+        context.detail,
+    )
+
+
+def audit_peer_stream(context: RequestContext) -> None:
+    """Audit a replication stream that has ended. Its sender had the peer's pinned certificate."""
+    context.principal = Principal(f"node:{context.service.routing.peer_id or 'peer'}", ())
+    audit_request(context, 101)
+
+
+def audit_disconnect(context: RequestContext) -> None:
+    """Audit a request whose client disconnected before the response, with nginx's status 499."""
+    if context.is_audited:
+        return
+    context.is_audited = True
+    context.service.audit.append(
+        context.action,
+        addr=context.remote,
+        outcome="unknown",
+        request_id=context.request_id,
+        status=499,
+        who=context.principal.name,
+        key=context.service.audit_access.audit_key(context.key),
+        name=context.principal.token_name,
+        roles=",".join(context.principal.roles),
+    )

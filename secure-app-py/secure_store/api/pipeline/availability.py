@@ -1,0 +1,59 @@
+"""Admission of requests while the node's data is missing or may be outdated.
+
+Such a node must not report that a key or a token does not exist, because Terraform, for example,
+takes a 404 to mean that nothing is deployed. It responds with 503, as a sealed Vault does.
+"""
+
+from __future__ import annotations
+
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
+from secure_store.api.pipeline.forwarding import is_always_forwarded
+from secure_store.api.pipeline.request import RequestContext
+from secure_store.api.reference.openapi import Route
+from secure_store.api.service import Availability
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.health import not_ready
+
+
+def admit(route: Route, context: RequestContext) -> None:
+    """Authenticate a request and check that the node can serve it.
+
+    Raises:
+        ApiError: 400, 401 or 429 for a bad token, 421 if only the primary can serve the request,
+            or 503 if this node cannot serve it now.
+    """
+    availability = context.service.routing.availability()
+    if availability is Availability.EMPTY and not _expects_cluster(route, context):
+        availability = Availability.SERVING  # A single node starts its cluster at the first write.
+    if not route.is_public:
+        try:
+            access.authenticate(context)
+        except ApiError as e:
+            has_credentials = route.dialect is not None or "Authorization" in context.headers
+            if availability is Availability.SERVING or e.status == 400 or not has_credentials:
+                raise
+            raise not_ready(availability.value) from None  # The token may be valid elsewhere.
+    if is_always_forwarded(route):  # Decide this before a large body is parsed.
+        access.require_primary(context.service)
+    if availability is Availability.SERVING or route.is_node_specific or not route.needs_data:
+        return
+    read_from = context.headers.get("X-Read-From")
+    if availability is Availability.NO_LEASE and read_from == "any" and not route.is_write:
+        return
+    if route.is_write or read_from == "primary":
+        access.require_primary(context.service)
+    if availability is Availability.CONFLICT and route.is_write:
+        raise ApiError(503, context.service.routing.conflict(), headers=RETRY_HEADERS)
+    raise not_ready(availability.value)
+
+
+def _expects_cluster(route: Route, context: RequestContext) -> bool:
+    """Return whether a request must not be served by a new node that could start its own cluster.
+
+    Terraform cannot send `X-Existing-Cluster`, and would recreate every resource after a 404. For
+    its requests, a pinned peer certificate shows that the node is meant to be part of a pair.
+    """
+    if context.headers.get("X-Existing-Cluster") == "true":
+        return True
+    return is_always_forwarded(route) and context.service.routing.has_pinned_peer

@@ -1,0 +1,69 @@
+"""The mapping from exceptions to HTTP error responses.
+
+In a 503 response, `definite` is true if the request certainly had no effect.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from secure_store.api.pipeline.access import not_primary_error
+from secure_store.api.service import PromotionRejectedError, Service
+from secure_store.core.access.policy import PolicyError
+from secure_store.core.data import kv, plan
+from secure_store.core.data.token_capacity import LimitExceededError
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.sessions import SupersededError
+
+RETRY_HEADERS = {"Retry-After": "1"}
+
+
+def to_api_error(error: Exception, service: Service) -> ApiError | None:
+    """Return the HTTP error for an exception, or None if the exception is unexpected."""
+    match error:
+        case ApiError():
+            if error.status == 503:  # Errors with an unknown outcome set `definite` themselves.
+                error.details.setdefault("definite", True)
+            return error
+        case plan.OperationFailedError():
+            return _operation_error(error)
+        case plan.PreconditionFailedError():
+            return ApiError(412, "Precondition failed", current_version=error.current)
+        case plan.WriteRejectedError() if error.not_primary:
+            return not_primary_error(service)
+        case plan.WriteRejectedError():
+            return ApiError(503, error.reason, headers=RETRY_HEADERS, definite=True)
+        case plan.OutcomeUnknownError():
+            return ApiError(503, str(error), headers=RETRY_HEADERS, definite=False)
+        case plan.IdempotencyKeyReusedError():
+            return ApiError(422, "Idempotency-Key was used for another request")
+        case SupersededError():
+            detail = "Its session has continued with a higher number"
+            return ApiError(422, "Request was superseded", detail=detail)
+        case LimitExceededError():
+            return ApiError(507, str(error), detail=error.remedy)
+        case PolicyError():
+            return ApiError(400, "Invalid field", detail=str(error))
+        case _ if service.disk.report_error(error):
+            service.metrics.damaged_reads += 1
+            if service.disk.can_repair():  # The other node is about to serve the request.
+                return ApiError(503, "Stored data is damaged", headers=RETRY_HEADERS, definite=True)
+            return ApiError(500, "Stored data is damaged")
+        case PromotionRejectedError():
+            promotion = error.promotion
+            return ApiError(
+                409,
+                promotion.reason,
+                epoch=promotion.epoch,
+                seq=promotion.last_seq,
+                last_contact_ms_ago=promotion.last_contact_ms,
+            )
+        case _:
+            return None
+
+
+def _operation_error(error: plan.OperationFailedError) -> ApiError:
+    index_field: dict[str, Any] = {"index": error.index} if error.report_index else {}
+    if isinstance(error.cause, kv.VersionConflictError):
+        return ApiError(409, "Version mismatch", current_version=error.cause.current, **index_field)
+    return ApiError(404, "Key not found", **index_field)

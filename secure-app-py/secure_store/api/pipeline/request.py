@@ -1,0 +1,119 @@
+"""The request and response types that handlers use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+
+import msgspec
+from aiohttp import web
+
+from secure_store.api.service import Service
+from secure_store.core.access.policy import Verb
+from secure_store.core.access.tokens import Principal
+from secure_store.vendor.nodekit.http.errors import JSON, ApiError, Headers
+from secure_store.vendor.nodekit.http.request import parse_query
+
+ANONYMOUS = Principal("", ())
+DEGRADED: Headers = (("X-Replication", "degraded"),)
+_encode = msgspec.json.Encoder().encode
+
+
+class Response(msgspec.Struct, gc=False):
+    """A handler's response. Errors are raised as `ApiError` instead."""
+
+    body: bytes
+    status: int = 200
+    headers: Headers = ()
+    content_type: str = JSON
+
+
+def json_response(value: object, headers: Headers = ()) -> Response:
+    """Build a 200 response with `value` encoded as compact JSON."""
+    return Response(_encode(value), 200, headers)
+
+
+class RequestContext:
+    """The state of one request: its contents, its authenticated sender and its audit data."""
+
+    __slots__ = (
+        "action",
+        "body",
+        "detail",
+        "dialect",
+        "headers",
+        "is_audited",
+        "key",
+        "path_params",
+        "permissions",
+        "principal",
+        "remote",
+        "request_id",
+        "service",
+        "target",
+        "value_read",
+    )
+
+    def __init__(
+        self,
+        service: Service,
+        action: str,
+        target: str,
+        headers: Mapping[str, str],
+        remote: str,
+        request_id: str,
+        dialect: Dialect | None = None,
+    ) -> None:
+        self.service = service
+        self.action = action  # The audit action.
+        self.target = target  # The raw path and query.
+        self.headers = headers
+        self.remote = remote
+        self.request_id = request_id
+        self.dialect = dialect
+        self.path_params: Mapping[str, str] = {}
+        self.body = b""
+        self.principal = ANONYMOUS
+        # The (verb, key) pairs that the request was granted, to be checked again after a wait.
+        self.permissions: list[tuple[Verb, str]] = []
+        # The (key, version, JSON text) that the request has read, to be checked again after a wait.
+        self.value_read: tuple[str, int, bytes] | None = None
+        self.key = ""  # The subject of the request, for the audit log.
+        self.detail = ""  # Further facts for the audit log, such as the roles of a new token.
+        self.is_audited = False  # The audit entry exists, or is part of the write's record.
+
+    def query(self) -> dict[str, str]:
+        """Return the query parameters, or raise a 400."""
+        return parse_query(self.target)
+
+    def read_value(self, key: str, version: int | None) -> tuple[int, bytes] | None:
+        """Call `KeyReader.read` for the value on which the response or a write will be based."""
+        stored = self.service.reader.read(key, version)
+        self.value_read = None if stored is None else (key, *stored)
+        return stored
+
+    def is_external(self) -> bool:
+        """Return whether the client cannot use the nodes' advertised addresses."""
+        return self.service.routing.nat.is_external(self.headers.get("Host", ""))
+
+    def peer_headers(self) -> Headers:
+        """Return the header that names the other node. Only clients with a valid token get it."""
+        is_eligible = self.dialect is None and self.principal is not ANONYMOUS
+        return self.service.routing.peer_headers() if is_eligible and not self.is_external() else ()
+
+    def read_headers(self) -> Headers:
+        """Return the headers for a read response, which indicate degraded replication."""
+        return DEGRADED if self.service.routing.is_degraded() else ()
+
+
+@dataclass(frozen=True, slots=True)
+class Dialect:
+    """The authentication and error conventions of another product's API."""
+
+    token: Callable[[Mapping[str, str]], str]  # Extracts the token, or returns "".
+    format_error: Callable[[RequestContext, ApiError], Response]
+
+
+# A handler returns a response directly or is a coroutine function.
+Handler = Callable[[RequestContext], Response | Awaitable[Response]]
+Stream = Callable[[RequestContext, web.BaseRequest], Awaitable[web.StreamResponse]]

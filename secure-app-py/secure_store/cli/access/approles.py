@@ -1,0 +1,263 @@
+"""The `approle` commands, and `login`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+import click
+import msgspec
+
+from secure_store.cli.access.credentials import (
+    deliver,
+    duration_option,
+    out_option,
+    report_file,
+    report_revocation,
+    warn_about_roles,
+)
+from secure_store.cli.common import (
+    SECRET_ID_VARIABLE,
+    TOKEN_VARIABLE,
+    echo,
+    expand_path,
+    format_time,
+    warn,
+)
+from secure_store.cli.data.values import read_file
+from secure_store.cli.parsing import Command, Group
+from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
+from secure_store.client import NewSecretId, NotFound, SecureClient
+from secure_store.config import ConfigError
+from secure_store.core.access.policy import check_role_name
+from secure_store.vendor.nodekit.cli import terminal
+from secure_store.vendor.nodekit.formats import encoding
+from secure_store.vendor.nodekit.system import process
+
+ROLE_ID_VARIABLE = "SECURE_STORE_ROLE_ID"
+
+
+def _parse_name(name: str) -> str:
+    check_role_name(name)  # click reports its ValueError as a usage error.
+    return name
+
+
+_name_argument = click.argument("name", type=_parse_name)
+
+approle_group = Group(
+    "approle",
+    help="Manage AppRoles, with which machines log in.",
+    examples=[
+        "main.py approle put web --role billing --token_ttl 1h",
+        "main.py approle secret-id web --out web.secret",
+        "main.py login --secret_id_file web.secret",
+    ],
+)
+
+
+@approle_group.command("put", examples=["main.py approle put web --role billing --token_ttl 1h"])
+@_name_argument
+@click.option(
+    "--role", "roles", multiple=True, required=True, help="A role of its tokens. Can be repeated."
+)
+@duration_option("token_ttl", "Lifetime of a token after a login or a renewal. Default: 1h.")
+@duration_option("token_max_ttl", "Longest total lifetime of a token. Default: 32d.")
+@duration_option("token_period", "Give tokens this lifetime, and allow renewals without limit.")
+@click.option("--token_uses", type=int, help="Requests per token. Default: unlimited.")
+@duration_option("secret_id_ttl", "Lifetime of a secret ID. Default: unlimited.")
+@click.option("--secret_id_uses", type=int, help="Logins per secret ID. Default: unlimited.")
+@connection_options()
+def put_approle(
+    connection: ConnectionOptions, name: str, roles: tuple[str, ...], **settings: Any
+) -> int:
+    """Create an AppRole or replace its settings, and print it as JSON.
+
+    An existing AppRole keeps its role ID and its secret IDs. A setting that is not given returns to
+    its default.
+    """
+
+    async def replace(client: SecureClient) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        try:
+            previous = await client.approle(name)
+        except NotFound:
+            previous = {}
+        return previous, await client.put_approle(name, roles, **settings)
+
+    previous, approle = run_admin_request(connection, replace)
+    for option, value in settings.items():
+        field = option if option in approle else f"{option}_ms"
+        if value is None and previous.get(field, approle[field]) != approle[field]:
+            warn(
+                f"{process.program}: warning: --{option} was not given, so {field} has changed "
+                f"from {previous[field]} to its default"
+            )
+    warn_about_roles(approle["undefined_roles"])
+    _print_json(approle)
+    return 0
+
+
+@approle_group.command("get", examples=["main.py approle get web"])
+@_name_argument
+@connection_options()
+def get_approle(connection: ConnectionOptions, name: str) -> int:
+    """Print an AppRole's role ID and settings as JSON."""
+    _print_json(run_admin_request(connection, lambda client: client.approle(name)))
+    return 0
+
+
+def _print_json(value: object) -> None:
+    echo(msgspec.json.format(msgspec.json.encode(value)).decode())
+
+
+@approle_group.command("list", examples=["main.py approle list"])
+@connection_options()
+def list_approles(connection: ConnectionOptions) -> int:
+    """List the names of the AppRoles."""
+    for name in run_admin_request(connection, lambda client: client.approles()):
+        echo(name)
+    return 0
+
+
+@approle_group.command("delete", examples=["main.py approle delete web"])
+@_name_argument
+@connection_options()
+def delete_approle(connection: ConnectionOptions, name: str) -> int:
+    """Remove an AppRole and its secret IDs, and revoke its tokens.
+
+    Exit code 3 means that the replica is unreachable and will apply this when it reconnects.
+    """
+    result = run_admin_request(connection, lambda client: client.delete_approle(name))
+    return report_revocation(f"deleted {name}", result)
+
+
+@approle_group.command(
+    "secret-id", examples=["main.py approle secret-id web --uses 1 --ttl 10m --out web.secret"]
+)
+@_name_argument
+@duration_option("ttl", "Lifetime. Default: the AppRole's setting.")
+@click.option("--uses", type=int, help="Maximum number of logins. Default: the AppRole's setting.")
+@out_option("credentials")
+@connection_options()
+def create_secret_id(
+    connection: ConnectionOptions,
+    name: str,
+    ttl: timedelta | None,
+    uses: int | None,
+    out: str | None,
+) -> int:
+    """Issue a secret ID, and print it with the role ID as JSON.
+
+    `login --secret_id_file` reads this output. The secret ID cannot be retrieved later.
+    """
+    secret_id = deliver(
+        connection,
+        out,
+        create=lambda client: client.create_secret_id(name, ttl=ttl, uses=uses),
+        render=lambda created: msgspec.json.encode(created).decode(),
+        revoke=lambda client, created: client.destroy_secret_id(name, created.accessor),
+    )
+    report_file(out, secret_id.accessor, secret_id.expires_ms)
+    return 0
+
+
+@approle_group.command("list-secret-ids", examples=["main.py approle list-secret-ids web"])
+@_name_argument
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@connection_options()
+def list_secret_ids(connection: ConnectionOptions, name: str, as_json: bool) -> int:
+    """List an AppRole's secret IDs by accessor, without their secrets."""
+    rows = run_admin_request(connection, lambda client: client.secret_ids(name))
+    if not as_json:
+        rows = [
+            {
+                **row,
+                "created": format_time(row["created_ms"]),
+                "expires": format_time(row["expires_ms"]),
+            }
+            for row in rows
+        ]
+    terminal.print_table(("accessor", "created", "expires", "uses_left"), rows, always_json=as_json)
+    return 0
+
+
+@approle_group.command(
+    "destroy-secret-id",
+    examples=["main.py approle destroy-secret-id web 7c1f0b52-3d0e-4c53-a5a4-2f3e6d1b9a80"],
+)
+@_name_argument
+@click.argument("accessor")
+@connection_options()
+def destroy_secret_id(connection: ConnectionOptions, name: str, accessor: str) -> int:
+    """Remove a secret ID. The tokens from its logins remain valid."""
+    result = run_admin_request(connection, lambda client: client.destroy_secret_id(name, accessor))
+    return report_revocation(f"destroyed {accessor}", result)
+
+
+@click.command(
+    "login",
+    cls=Command,
+    examples=[f"export {TOKEN_VARIABLE}=$(main.py login --secret_id_file web.secret)"],
+)
+@click.option(
+    "--role_id", help=f"The role ID. Default: the one in the file, or ${ROLE_ID_VARIABLE}."
+)
+@click.option(
+    "--secret_id_file",
+    metavar="FILE",
+    help="File with the secret ID or the output of `approle secret-id`, or - for stdin. "
+    f"Default: ${SECRET_ID_VARIABLE}.",
+)
+@click.option(
+    "--out", metavar="FILE", help="Write the token to this file (mode 0600), replacing it."
+)
+@connection_options()
+def login_command(
+    connection: ConnectionOptions, role_id: str | None, secret_id_file: str | None, out: str | None
+) -> int:
+    """Log in with an AppRole, and print the new token."""
+    stored_role_id, secret_id = _read_secret_id(secret_id_file)
+    role_id = role_id or stored_role_id or encoding.strip(os.environ.get(ROLE_ID_VARIABLE, ""))
+    if not role_id:
+        raise ConfigError(f"a role ID is required: use --role_id or set {ROLE_ID_VARIABLE}")
+    if (
+        out
+        and secret_id_file
+        and expand_path(out).resolve() == expand_path(secret_id_file).resolve()
+    ):
+        raise ConfigError(f"--out: {out} contains the secret ID and will not be overwritten")
+
+    token = deliver(
+        connection,
+        out,
+        create=lambda client: client.login(role_id, secret_id),
+        render=lambda created: created.token,
+        revoke=lambda client, _: client.revoke_self(),
+        needs_token=False,
+        may_replace=True,
+    )
+    warn_about_roles(token.undefined_roles)
+    report_file(out, token.accessor, token.expires_ms)
+    return 0
+
+
+def _read_secret_id(file: str | None) -> tuple[str, str]:
+    """Return the role ID, which may be empty, and the secret ID. Raise `ConfigError`."""
+    if file is None:
+        text = os.environ.get(SECRET_ID_VARIABLE, "")
+    else:
+        try:
+            text = encoding.decode(read_file(file))
+        except encoding.TextError as e:
+            raise ConfigError(f"--secret_id_file: {file} is {e}") from None
+    text = encoding.strip(text)
+    if not text:
+        raise ConfigError(
+            f"a secret ID is required: use --secret_id_file or set {SECRET_ID_VARIABLE}"
+        )
+    try:
+        credentials = msgspec.json.decode(text, type=NewSecretId)
+    except (msgspec.DecodeError, UnicodeError):
+        return "", text
+    return credentials.role_id, credentials.secret_id

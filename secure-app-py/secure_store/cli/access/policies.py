@@ -1,0 +1,171 @@
+"""The `policy` commands: get, list, put, delete and check."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+import msgspec
+
+from secure_store.cli.access.credentials import report_revocation, report_warnings
+from secure_store.cli.common import echo, expand_path
+from secure_store.cli.parsing import Group
+from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
+from secure_store.config import ConfigError
+from secure_store.core.access.policy import (
+    VERBS,
+    Effect,
+    PolicyError,
+    Rule,
+    Verb,
+    check_key,
+    check_role_name,
+    check_rules,
+    effective_rules,
+    find_deciding_rule,
+)
+from secure_store.vendor.nodekit.formats import strict_json
+
+policy_group = Group(
+    "policy",
+    help="Show, change and test policies.",
+    examples=[
+        "main.py policy list",
+        "main.py policy get user",
+        "main.py policy put billing billing.json",
+        "main.py policy check billing read billing/keys/1",
+    ],
+)
+
+
+@policy_group.command("get", examples=["main.py policy get user"])
+@click.argument("role")
+@connection_options()
+def get_policy(connection: ConnectionOptions, role: str) -> int:
+    """Print the rules of a role as JSON."""
+    _validate_role(role)
+    rules = run_admin_request(connection, lambda client: client.policy(role))
+    echo(msgspec.json.format(msgspec.json.encode(rules)).decode())
+    return 0
+
+
+@policy_group.command("list", examples=["main.py policy list"])
+@connection_options()
+def list_policies(connection: ConnectionOptions) -> int:
+    """List all roles and their rules."""
+    roles = run_admin_request(connection, lambda client: client.policies())
+    for role, rules in sorted(roles.items()):
+        for rule in rules:
+            effect, verbs = rule.get("effect", "allow"), ",".join(rule["verbs"])
+            echo(f"{role}  {effect}  {rule['pattern']}  {verbs}")
+        if not rules:
+            echo(f"{role}  (no rules)")
+    return 0
+
+
+@policy_group.command(
+    "put",
+    examples=[
+        "main.py policy put billing billing.json",
+        'echo \'[{"pattern":"a/*","verbs":["read"]}]\' | main.py policy put reader -',
+    ],
+)
+@click.argument("role")
+@click.argument("file")
+@connection_options()
+def put_policy(connection: ConnectionOptions, role: str, file: str) -> int:
+    """Replace the rules of a role.
+
+    FILE contains a JSON list of rules, or an object with that list under "rules". A rule has a
+    "pattern", "verbs" and an optional "effect". Use - to read from standard input.
+    """
+    _validate_role(role)
+    rules = msgspec.to_builtins(_read_rules(file, role, require_role=True))
+    result = run_admin_request(connection, lambda client: client.put_policy(role, rules))
+    note = " (the replica is unreachable)" if result.degraded else ""
+    echo(f"put {role}: {len(rules)} rules{note}")
+    report_warnings(result)
+    return 0
+
+
+@policy_group.command("delete", examples=["main.py policy delete billing"])
+@click.argument("role")
+@connection_options()
+def delete_policy(connection: ConnectionOptions, role: str) -> int:
+    """Delete the policy that `policy put` has stored.
+
+    The role then has its rules from the policies file or its built-in rules, or no longer exists.
+    Exit code 3 means that the replica is unreachable and will apply this when it reconnects.
+    """
+    _validate_role(role)
+    result = run_admin_request(connection, lambda client: client.delete_policy(role))
+    return report_revocation(f"deleted the stored policy of {role}", result)
+
+
+@policy_group.command(
+    "check",
+    examples=[
+        "main.py policy check billing read billing/keys/1",
+        "main.py policy check billing read billing/keys/1 --file policies.json",
+    ],
+)
+@click.argument("role")
+@click.argument("verb", type=click.Choice(VERBS))
+@click.argument("key")
+@click.option(
+    "--file",
+    metavar="FILE",
+    help="Read the rules from a policies file or a list of rules, without contacting a node.",
+)
+@connection_options()
+def check_policy(
+    connection: ConnectionOptions, role: str, verb: Verb, key: str, file: str | None
+) -> int:
+    """Test whether a role may perform an operation on a key.
+
+    This command prints the deciding rule. It exits with 0 if access is allowed, and with 1 if
+    access is denied.
+    """
+    _validate_role(role)
+    try:
+        check_key(key)
+    except PolicyError as e:
+        raise ConfigError(str(e)) from None
+    if file is not None:
+        rule = find_deciding_rule(effective_rules(_read_rules(file, role)), verb, key)
+        allowed = rule is not None and rule.effect is Effect.ALLOW
+    else:
+        result = run_admin_request(connection, lambda client: client.check_policy(role, verb, key))
+        allowed, rule = result["allowed"], result["rule"]
+    reason = f"by {msgspec.json.encode(rule).decode()}" if rule else "no rule matches"
+    echo(f"{'allowed' if allowed else 'denied'}: {reason}")
+    return 0 if allowed else 1
+
+
+def _read_rules(source: str, role: str, *, require_role: bool = False) -> tuple[Rule, ...]:
+    """Read a role's rules from a list of rules, a `{"rules": [...]}` object or a policies file.
+
+    If a policies file does not define the role, the result is empty unless `require_role` is set.
+    """
+    try:
+        raw = sys.stdin.buffer.read() if source == "-" else expand_path(source).read_bytes()
+        document = strict_json.decode(raw, Any)
+        if isinstance(document, dict):
+            if require_role and role not in document and "rules" not in document:
+                raise ValueError(f'the file contains neither "rules" nor the role {role!r}')
+            document = document[role] if role in document else document.get("rules", [])
+        rules = strict_json.decode(msgspec.json.encode(document), tuple[Rule, ...])
+        check_rules(rules)
+    except OSError as e:
+        raise ConfigError(f"{source}: {e.strerror}") from None
+    except (ValueError, RecursionError) as e:  # ValueError covers PolicyError and msgspec's errors.
+        raise ConfigError(f"{source}: {e}") from None
+    return rules
+
+
+def _validate_role(role: str) -> None:
+    try:
+        check_role_name(role)
+    except PolicyError as e:
+        raise ConfigError(str(e)) from None

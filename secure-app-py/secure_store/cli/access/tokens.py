@@ -1,0 +1,305 @@
+"""The `token` commands: create, list, renew, revoke, adopt and bootstrap."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from operator import attrgetter
+
+import click
+import msgspec
+
+from secure_store.cli.access.credentials import (
+    deliver,
+    duration_option,
+    out_option,
+    report_file,
+    report_revocation,
+    warn_about_roles,
+)
+from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path, format_time, warn
+from secure_store.cli.parsing import Group, option_group
+from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
+from secure_store.client import NewToken, SecureClient, Written
+from secure_store.config import ConfigError
+from secure_store.core.access.policy import PolicyError, check_role_name
+from secure_store.core.access.tokens import TOKEN_PREFIX, is_static
+from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
+from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
+
+token_group = Group(
+    "token",
+    help="Create, list, renew and revoke tokens.",
+    examples=[
+        f"export {TOKEN_VARIABLE}=...   # an admin token",
+        "main.py token list",
+        "main.py token create --role billing --ttl 12h --name ci",
+        "main.py token revoke 1f3a9c0d5e7b2468",
+        "main.py token bootstrap tokens.json --role admin",
+    ],
+)
+
+
+@dataclass(frozen=True)
+class _TokenOptions:
+    """The options of the commands that create a token."""
+
+    ttl: timedelta | None
+    renewable: bool
+    max_ttl: timedelta | None
+    uses: int | None
+    name: str
+    out: str | None
+
+
+_token_options = option_group(
+    "options",
+    _TokenOptions,
+    duration_option(
+        "ttl", "Lifetime, such as 90s, 15m, 12h or 30d. Default: until the parent token expires."
+    ),
+    click.option("--renewable", is_flag=True, help="Let the token renew itself. Requires --ttl."),
+    duration_option("max_ttl", "Longest total lifetime, including renewals. Default: unlimited."),
+    click.option("--uses", type=int, help="Maximum number of uses. Default: unlimited."),
+    click.option("--name", default="", help="Name to show in `token list` and the audit log."),
+    out_option("token"),
+)
+
+
+@token_group.command(
+    "create",
+    examples=[
+        "main.py token create --role user",
+        "main.py token create --role billing --ttl 90m --uses 10 --out ci.token",
+    ],
+)
+@click.option("--role", "roles", multiple=True, required=True, help="A role. Can be repeated.")
+@_token_options
+@connection_options()
+def create_token(
+    connection: ConnectionOptions, options: _TokenOptions, roles: tuple[str, ...]
+) -> int:
+    """Create a token.
+
+    The token is printed as JSON, or written to --out. It cannot be retrieved later. --token_file
+    accepts both forms.
+    """
+    return _create(connection, options, roles, SecureClient.create_token)
+
+
+@token_group.command("child", examples=["main.py token child --ttl 10m --name backup-job"])
+@click.option(
+    "--role", "roles", multiple=True, help="A role. Can be repeated. Default: this token's roles."
+)
+@_token_options
+@connection_options()
+def create_child(
+    connection: ConnectionOptions, options: _TokenOptions, roles: tuple[str, ...]
+) -> int:
+    """Create a child of your own token, for example for one job.
+
+    Unlike `token create`, this needs no permission. The output is the same.
+    """
+    return _create(connection, options, roles or None, SecureClient.create_child_token)
+
+
+def _create(
+    connection: ConnectionOptions,
+    options: _TokenOptions,
+    roles: tuple[str, ...] | None,
+    method: Callable[..., Awaitable[NewToken]],
+) -> int:
+    if options.renewable and options.ttl is None:
+        raise ConfigError("--renewable requires --ttl")
+    settings = asdict(options)
+    out = settings.pop("out")
+    token = deliver(
+        connection,
+        out,
+        create=lambda client: method(client, roles, **settings),
+        render=_format_json if out is None else attrgetter("token"),
+        revoke=lambda client, token: client.revoke_token(token.accessor),
+    )
+    warn_about_roles(token.undefined_roles)
+    report_file(out, token.accessor, token.expires_ms)
+    return 0
+
+
+def _format_json(token: NewToken) -> str:
+    fields = {"token": token.token, "accessor": token.accessor, "expires_ms": token.expires_ms}
+    return msgspec.json.encode(fields).decode()
+
+
+@token_group.command("renew-self", examples=["main.py token renew-self --token_file ci.token"])
+@duration_option("ttl", "New lifetime from now. Default: the token's original lifetime.")
+@connection_options()
+def renew_self(connection: ConnectionOptions, ttl: timedelta | None) -> int:
+    """Extend the lifetime of your own token."""
+    expires_ms = run_admin_request(connection, lambda client: client.renew_self(ttl=ttl))
+    echo(f"expires {format_time(expires_ms)}")
+    return 0
+
+
+@token_group.command("revoke-self", examples=["main.py token revoke-self --token_file ci.token"])
+@connection_options()
+def revoke_self(connection: ConnectionOptions) -> int:
+    """Revoke your own token and all of its descendants.
+
+    The exit codes are those of `revoke`.
+    """
+    result = run_admin_request(connection, lambda client: client.revoke_self())
+    return report_revocation("revoked this token", result)
+
+
+@token_group.command("capabilities", examples=["main.py token capabilities billing/db"])
+@click.argument("key")
+@connection_options()
+def capabilities(connection: ConnectionOptions, key: str) -> int:
+    """Print what your own token may do with KEY. Exit with 1 if it may do nothing."""
+    verbs = run_admin_request(connection, lambda client: client.capabilities(key))
+    echo(" ".join(verbs) or "none")
+    return 0 if verbs else 1
+
+
+@token_group.command("list", examples=["main.py token list", "main.py token list --json"])
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@connection_options()
+def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
+    """List tokens by accessor, without their secrets."""
+    tokens = run_admin_request(connection, lambda client: client.tokens())
+    if as_json:
+        for token in tokens:
+            echo(msgspec.json.encode(token).decode())
+        return 0
+    rows = [("ACCESSOR", "ROLES", "EXPIRES", "USES LEFT", "PARENT", "NAME", "LIMITED BY")]
+    rows += [
+        (
+            token["accessor"],
+            ",".join(token["roles"]),
+            format_time(token["expires_ms"]),
+            "" if token["uses_left"] is None else str(token["uses_left"]),
+            token["parent"] or "",
+            token["name"],
+            ",".join(token["limited_by"]),
+        )
+        for token in tokens
+    ]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+    return 0
+
+
+@token_group.command(
+    "revoke",
+    examples=[
+        "main.py token revoke 1f3a9c0d5e7b2468",
+        "main.py token revoke file:ops",
+        "main.py token revoke approle:ci",
+    ],
+)
+@click.argument("accessor")
+@connection_options()
+def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
+    """Revoke a token and all of its descendants.
+
+    If ACCESSOR names a static token, such as file:ops or demo:admin, only its descendants are
+    revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
+
+    Exit code 0 means that both nodes have applied the revocation. Exit code 3 means that the
+    replica is unreachable and will apply it when it reconnects.
+    """
+    result = run_admin_request(connection, lambda client: client.revoke_token(accessor))
+    subject = f"the descendants of {accessor}" if is_static(accessor) else accessor
+    return report_revocation(f"revoked {subject}", result)
+
+
+@token_group.command("adopt", examples=["main.py token adopt file:ops --token_file ana.token"])
+@click.argument("name")
+@connection_options()
+def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
+    """Adopt the descendants of the static token NAME.
+
+    Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles and
+    secret IDs that descend from NAME. The exit codes are those of `revoke`.
+    """
+    result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
+    if not (result.tokens or result.approles):
+        warn(f"{process.program}: warning: nothing descends from {name}, or it is misspelled")
+    message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
+    exit_code = report_revocation(message, Written(None, result.degraded))
+    if result.limited_by:
+        echo(f"these roles still limit them, and must stay defined: {', '.join(result.limited_by)}")
+    return exit_code
+
+
+@token_group.command(
+    "bootstrap",
+    examples=["main.py token bootstrap tokens.json --role admin --name ops > ops.token"],
+)
+@click.argument("file")
+@click.option(
+    "--role",
+    "roles",
+    multiple=True,
+    default=("admin",),
+    help="A role. Can be repeated. Default: admin.",
+)
+@click.option("--name", default="admin", help="Name of the token in the audit log. Default: admin.")
+def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> int:
+    """Create a static token without contacting a node.
+
+    This command generates a random token, adds its SHA-256 hash to FILE and prints the token once.
+    FILE is created if it does not exist. Pass it to the nodes with --tokens_file.
+    """
+    path = expand_path(file)
+    try:
+        for role in roles:
+            check_role_name(role)
+    except PolicyError as e:
+        raise ConfigError(f"--role: {e}") from None
+    if not is_clear_name(name):
+        raise ConfigError(f"--name: {name!r} must not be empty, or start or end with a space")
+    entries = read_tokens_file(path) if path.exists() else []
+    if not name.isprintable() or any(entry.name == name for entry in entries):
+        raise ConfigError(f"--name: {name!r} is not printable or is already used in {path}")
+
+    token = TOKEN_PREFIX + secrets.token_urlsafe(32)
+    entries.append(StaticToken(name, roles, hashlib.sha256(token.encode()).hexdigest()))
+    content = _encode_tokens_file(entries)
+    previous_content = path.read_bytes() if path.exists() else None
+    try:
+        if previous_content is None:
+            write_private(path, content)
+        else:
+            write_durably(path, content, is_secret=True)
+    except OSError as e:
+        raise ConfigError(f"{path}: {e.strerror or e}") from None
+
+    try:
+        echo(token)
+        sys.stdout.flush()
+    except OSError as e:  # The user never received the token, so remove it from the file.
+        if previous_content is None:
+            unlink(path)
+        else:
+            write_durably(path, previous_content, is_secret=True)
+        raise ConfigError(f"cannot print the token, so {path} was left unchanged: {e}") from None
+    return 0
+
+
+def _encode_tokens_file(entries: Sequence[StaticToken]) -> bytes:
+    rows = [
+        {
+            "name": entry.name,
+            "roles": entry.roles,
+            **({"token": entry.token} if entry.token else {"sha256": entry.sha256}),
+        }
+        for entry in entries
+    ]
+    return msgspec.json.format(msgspec.json.encode(rows)) + b"\n"

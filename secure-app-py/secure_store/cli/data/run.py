@@ -1,0 +1,120 @@
+"""The `run` command, which starts a program with secrets in its environment."""
+
+from __future__ import annotations
+
+import os
+
+import click
+
+from secure_store.cli.data import folders
+from secure_store.cli.data import values
+from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE
+from secure_store.cli.data.environment import to_variable_value, to_variables
+from secure_store.cli.data.folders import Secret
+from secure_store.cli.program import client_options, naming, run_or_exit, warn
+from secure_store.cli.remote import ConnectionOptions
+from secure_store.client import SecureClient, SecureError
+from secure_store.vendor.nodekit.cli import commands, subprocesses
+
+
+@click.command(
+    cls=commands.WrapperCommand, short_help="Run a command with secrets in its environment."
+)
+@click.option(
+    "--env",
+    "assignments",
+    multiple=True,
+    metavar="NAME=KEY",
+    help="Set the variable NAME to the value of KEY. Can be repeated.",
+)
+@click.option(
+    "--field",
+    "field_assignments",
+    multiple=True,
+    metavar="NAME=KEY#FIELD",
+    help="Set the variable NAME to one field of KEY. Can be repeated.",
+)
+@click.option(
+    "--fields",
+    "object_keys",
+    multiple=True,
+    metavar="KEY",
+    help="Export each field of KEY as a variable. Can be repeated.",
+)
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    help="Export all keys in this folder. With app/, app/db-password becomes DB_PASSWORD. A name "
+    "that is already valid is also exported unchanged. Can be repeated.",
+)
+@click.option("--allow_empty", is_flag=True, help="Run COMMAND even if a prefix matches no key.")
+@click.argument(
+    "command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+)
+@client_options
+def run(
+    assignments: tuple[str, ...],
+    field_assignments: tuple[str, ...],
+    object_keys: tuple[str, ...],
+    prefixes: tuple[str, ...],
+    allow_empty: bool,
+    command: tuple[str, ...],
+    connection: ConnectionOptions,
+) -> None:
+    """Run COMMAND with secrets in its environment.
+
+    The secrets are not written to disk or passed as arguments. The token is removed from the
+    environment. Put options before COMMAND, because everything after it is passed on unchanged.
+
+    \b
+    secure-store run --env PGPASSWORD=app/db/password -- psql -h db
+    secure-store run --field PGPASSWORD=app/db#password -- psql -h db
+    secure-store run --prefix app/production/ -- ./server
+    """  # noqa: D301 - click needs a real backspace character
+    if not (assignments or field_assignments or object_keys or prefixes):
+        raise click.UsageError("--env NAME=KEY or --prefix PREFIX is required")
+    selections = [*map(_parse_assignment, assignments), *map(_parse_field, field_assignments)]
+
+    async def read_variables(store: SecureClient) -> dict[str, str]:
+        variables: dict[str, str] = {}
+        for prefix in prefixes:
+            secrets = await folders.read_folder(store, prefix)
+            if not secrets and not allow_empty:
+                raise SecureError(f"{folders.describe_empty(prefix)} (or pass --allow_empty)")
+            if not secrets:
+                warn(folders.describe_empty(prefix))
+            variables |= to_variables(secrets, with_aliases=True)
+        # Each key is read once, so that all of its fields come from the same version.
+        stored = {}
+        for key in dict.fromkeys((*object_keys, *(key for _, key, _ in selections))):
+            with naming(key):
+                stored[key] = (await store.get_json(key)).value
+        for key in object_keys:
+            fields = values.fields_of(stored[key]).items()
+            secrets = [Secret(name, f"{key}#{name}", value) for name, value in fields]
+            variables |= to_variables(secrets, with_aliases=True)
+        for name, key, field in selections:
+            value = stored[key] if field is None else values.select_field(key, stored[key], field)
+            variables[name] = to_variable_value(Secret(name, key, value))
+        return variables
+
+    secret_variables = run_or_exit(connection, read_variables)
+    credentials = (TOKEN_VARIABLE, SECRET_ID_VARIABLE)
+    inherited = {name: value for name, value in os.environ.items() if name not in credentials}
+    subprocesses.replace_process(command, inherited | secret_variables)
+
+
+def _parse_assignment(text: str) -> tuple[str, str, str | None]:
+    name, _, key = text.partition("=")
+    if not (name and key):
+        raise click.UsageError("--env NAME=KEY or --prefix PREFIX is required")
+    return name, key, None
+
+
+def _parse_field(text: str) -> tuple[str, str, str | None]:
+    name, _, reference = text.partition("=")
+    key, _, field = reference.rpartition("#")
+    if not (name and key and field):
+        raise click.UsageError(f"--field: expected NAME=KEY#FIELD, got {text!r}")
+    return name, key, field

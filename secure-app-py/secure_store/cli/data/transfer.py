@@ -1,0 +1,185 @@
+"""The `import` and `export` commands."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Sequence
+
+import click
+
+from secure_store.cli.data import folders
+from secure_store.cli.data import secret_files
+from secure_store.cli.data import values
+from secure_store.cli.data.environment import to_variables
+from secure_store.cli.data.folders import Secret
+from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
+from secure_store.cli.remote import ConnectionOptions
+from secure_store.cli.data.secret_files import FileEntry, FileError
+from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
+from secure_store.client.binary import decode_binary
+from secure_store.config import ConfigError
+from secure_store.core.data.plan import MAX_TXN_OPS
+from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
+from secure_store.vendor.nodekit.cli import terminal
+
+_OP_INDEX = re.compile(r"ops\[(\d+)\]")
+
+
+@click.command("import", short_help="Write the secrets of a .env or JSON file.")
+@click.option("--prefix", default="", help="Folder for the keys. Default: the top level.")
+@click.option("--no_overwrite", is_flag=True, help="Fail if one of the keys already has a value.")
+@click.option(
+    "--dry_run", is_flag=True, help="Check the file and print its keys, but write nothing."
+)
+@click.argument("file")
+@client_options
+def import_(
+    prefix: str, no_overwrite: bool, dry_run: bool, file: str, connection: ConnectionOptions
+) -> None:
+    """Write all secrets of FILE in one transaction. Use - to read standard input.
+
+    FILE contains NAME=VALUE lines or a JSON object. Each name becomes a key in the folder --prefix.
+    A key that exists gets a new version. If anything fails, nothing is written.
+
+    \b
+    secure-store import .env --prefix app/production/
+    """  # noqa: D301 - click needs a real backspace character
+    folder = folders.as_folder(prefix)
+    source = "standard input" if file == "-" else file
+    with exit_on_error():
+        entries = _read_entries(file, source, folder)
+    for entry in entries:
+        if entry.warning:
+            warn(f"{source}: {entry.warning}")
+    if dry_run:
+        for entry in entries:
+            terminal.print_value(folder + entry.name)
+        return
+    condition = {"expected_version": 0} if no_overwrite else {}
+    ops = [{"op": "set", "key": folder + e.name, "value": e.value, **condition} for e in entries]
+
+    async def write(store: SecureClient) -> None:
+        try:
+            await store.txn(ops)
+        except Refused as e:
+            outcome = "nothing was imported" if e.definite else "the outcome is unknown"
+            problem = await _describe_rejection(store, e, folder, entries)
+            raise SecureError(f"{source}: {problem}; {outcome}") from None
+
+    run_or_exit(connection, write)
+    noun = "secret" if len(entries) == 1 else "secrets"
+    terminal.echo(
+        terminal.escape(f"imported {len(entries)} {noun} into {folder or 'the top level'}")
+    )
+
+
+def _read_entries(file: str, source: str, folder: str) -> list[FileEntry]:
+    """Parse a file and check its keys, or raise `ConfigError`."""
+    data = values.read_file(file)
+    try:
+        entries = secret_files.parse(data)
+        for entry in entries:
+            _check_entry(entry, folder)
+        if len(entries) > MAX_TXN_OPS:
+            line = entries[MAX_TXN_OPS].line
+            raise FileError(
+                f"line {line}: an import holds at most {MAX_TXN_OPS} secrets: split the file"
+            )
+    except FileError as e:
+        raise ConfigError(f"{source}: {e}; nothing was imported") from None
+    return entries
+
+
+def _check_entry(entry: FileEntry, folder: str) -> None:
+    key = folder + entry.name
+    try:
+        check_key(key)
+    except PolicyError as e:
+        raise FileError(f"line {entry.line}: the {e}") from None
+    if has_irregular_segment(key):
+        raise FileError(f"line {entry.line}: the key {key!r} has an empty or '.' segment")
+
+
+async def _describe_rejection(
+    store: SecureClient, error: Refused, folder: str, entries: Sequence[FileEntry]
+) -> str:
+    """Explain why the store rejected an import, with the line that caused it if there is one."""
+    reason = str(error)
+    index = error.body.get("index")
+    if field_match := _OP_INDEX.match(str(error.body.get("field"))):
+        index = int(field_match[1])
+    elif isinstance(error, Forbidden):  # A denial never names the key.
+        index = await _find_unwritable(store, [folder + entry.name for entry in entries])
+    elif isinstance(error, Conflict):
+        reason = "it already has a value, or requires check-and-set"
+    elif error.status == 413:
+        reason += ": split the file, or raise the nodes' --max_body_bytes"
+    if not isinstance(index, int):
+        return reason
+    return f"line {entries[index].line}: {folder}{entries[index].name}: {reason}"
+
+
+async def _find_unwritable(store: SecureClient, keys: Sequence[str]) -> int | None:
+    for index, key in enumerate(keys):
+        if "write" not in await store.capabilities(key):
+            return index
+    return None
+
+
+@click.command(short_help="Print the secrets of a folder as a .env or JSON file.")
+@click.option("--prefix", default="", help="The folder to export. Default: the whole store.")
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(("env", "json", "shell")),
+    help="Only json preserves binary values and JSON types. shell is safe to source.  "
+    "[default: json if --out ends with .json, otherwise env]",
+)
+@click.option("--out", metavar="FILE", help="Write to this file (mode 0600), not to stdout.")
+@client_options
+def export(
+    prefix: str, file_format: str | None, out: str | None, connection: ConnectionOptions
+) -> None:
+    """Print the secrets in a folder, in a form that `import` reads.
+
+    \b
+    secure-store export --prefix app/production/ --out .env
+    """  # noqa: D301 - click needs a real backspace character
+    secrets = run_or_exit(connection, lambda store: folders.read_folder(store, prefix))
+    with exit_on_error():
+        if not secrets:
+            raise SecureError(folders.describe_empty(prefix))
+        default_format = "json" if (out or "").lower().endswith(".json") else "env"
+        text = _format_file(secrets, file_format or default_format)
+        if out is None:
+            terminal.print_value(text.removesuffix("\n"))
+        else:
+            values.write_secret_file(out, text.encode())
+
+
+def _format_file(secrets: Sequence[Secret], file_format: str) -> str:
+    if file_format == "json":
+        return secret_files.format_json({secret.name: secret.value for secret in secrets})
+    if file_format == "shell":
+        variables = to_variables(secrets, with_aliases=False).items()
+        return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables)
+    return "".join(map(_format_dotenv_line, secrets))
+
+
+def _format_dotenv_line(secret: Secret) -> str:
+    if decode_binary(secret.value) is not None:
+        raise ConfigError(f"{secret.key} is binary: use --format json")
+    value = values.format_value(secret.value)
+    try:
+        line = secret_files.format_dotenv_line(secret.name, value)
+    except FileError as e:
+        raise ConfigError(f"{secret.key}: {e}: use --format json") from None
+    if secret_files.is_expanded_by_dotenv(value):
+        warn(
+            f"python-dotenv would expand ${{...}} in the value of {secret.key}: load the file with "
+            "interpolate=False, or use --format json"
+        )
+    if secret_files.is_expanded_by_shell(line):
+        warn(f"a shell would expand the value of {secret.key}: to source it, use --format shell")
+    return line

@@ -1,0 +1,229 @@
+"""The `audit` commands, which verify and archive an audit log.
+
+An *anchor* is a signed checkpoint of a node's audit log that its peer stores.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import urllib.request
+from collections.abc import Sequence
+from contextlib import closing
+
+import click
+import msgspec
+
+from secure_store.cli.common import (
+    TOKEN_VARIABLE,
+    NodeOptions,
+    echo,
+    expand_path,
+    node_options,
+)
+from secure_store.cli.failures import CommandError
+from secure_store.cli.parsing import Group
+from secure_store.config import DEFAULT_CERT, ConfigError, https_url
+from secure_store.core.audit import Checkpoint, VerifyCode, verify
+from secure_store.storage.audit.anchors import (
+    AnchorError,
+    PinnedKey,
+    parse_checkpoints,
+    read_anchors,
+)
+from secure_store.storage.audit.audit_archive import archive, read_start_marker
+from secure_store.storage.audit.audit_files import raw_lines, segments
+from secure_store.storage.database.database import Database
+from secure_store.storage.keyring import Keyring
+from secure_store.vendor.nodekit.cli import progress
+from secure_store.vendor.nodekit.config.tls import load_trusted
+
+audit_group = Group(
+    "audit",
+    help="Verify or archive an audit log.",
+    examples=["main.py audit verify --id nodeA --anchors data/nodeB/audit/anchors-nodeA.jsonl"],
+)
+
+
+@audit_group.command(
+    "verify",
+    examples=[
+        "main.py audit verify --id nodeA",
+        "main.py audit verify --id nodeA --anchors anchors-nodeA.jsonl",
+        f"{TOKEN_VARIABLE}=... main.py audit verify --id nodeA --peer https://127.0.0.1:8001",
+    ],
+)
+@node_options
+@click.option(
+    "--audit_file", metavar="FILE", help="The audit log. Default: <data_dir>/audit/audit.log."
+)
+@click.option(
+    "--anchors",
+    "anchor_files",
+    multiple=True,
+    metavar="FILE",
+    help="A file of anchors stored by the peer. Can be repeated.",
+)
+@click.option(
+    "--peer",
+    metavar="URL",
+    help=f"Fetch the anchors from this node, using the token in ${TOKEN_VARIABLE}.",
+)
+@click.option(
+    "--peer_cert", default=DEFAULT_CERT, show_default=True, help="The certificate of --peer."
+)
+def verify_log(
+    node: NodeOptions,
+    audit_file: str | None,
+    anchor_files: tuple[str, ...],
+    peer: str | None,
+    peer_cert: str,
+) -> int:
+    """Verify the HMAC chain and compare it with the peer's anchors.
+
+    Exit codes: 0 intact, 10 entry edited, 11 entry deleted, 12 entries reordered, 13 log truncated,
+    14 log rewritten, 15 log forked, 16 last line incomplete.
+    """
+    data_dir, keyring = node.open()
+    log_path = expand_path(audit_file or data_dir / "audit" / "audit.log")
+    anchors = _load_anchors(keyring, anchor_files, peer, peer_cert)
+    if not segments(log_path) and not anchors:
+        raise ConfigError(f"{log_path} does not exist")
+    start = read_start_marker(log_path)
+    size = sum(segment.stat().st_size for segment in segments(log_path))
+    lines = progress.track("Verifying", raw_lines(log_path), size, len)
+    result = verify(lines, keyring.audit_mac_key, anchors, start)
+    if result.code is VerifyCode.OK:
+        count = result.entries + 1 - result.first if result.entries else 0
+        summary = f"ok: {count} entries"
+        if start and count:
+            summary += f" starting at entry {result.first} ({start.reason})"
+        summary += (
+            f", {result.unanchored} after the last anchor" if anchors else ", no anchors given"
+        )
+        if result.was_reformatted:
+            summary += "; the line endings or encoding changed, but the content is intact"
+        echo(summary)
+    else:
+        echo(f"{result.code.name.lower()}: entry {result.seq}: {result.reason}")
+    return int(result.code)
+
+
+@audit_group.command(
+    "archive",
+    examples=[
+        "main.py audit archive --id nodeA --to /archive/nodeA",
+        "main.py audit verify --id nodeA --audit_file /archive/nodeA/audit.log",
+    ],
+)
+@node_options
+@click.option(
+    "--audit_file",
+    "audit_files",
+    multiple=True,
+    metavar="FILE",
+    help="The audit log. Can be repeated. Default: <data_dir>/audit/audit.log.",
+)
+@click.option(
+    "--to",
+    "destination",
+    required=True,
+    metavar="DIR",
+    help="The archive directory. It is created if it does not exist.",
+)
+@click.option(
+    "--accept",
+    metavar="REASON",
+    help="Archive a log with missing or corrupt entries. The reason is stored next to the "
+    "remaining log, which then passes verification.",
+)
+def archive_log(
+    node: NodeOptions, audit_files: tuple[str, ...], destination: str, accept: str | None
+) -> int:
+    """Move old log segments to an archive directory.
+
+    This command moves every full segment (64 MiB). The node may be running. Afterward, both the
+    remaining log and DIR/audit.log pass `audit verify`.
+
+    A segment is not moved until a write or 10,000 more requests have been logged after it.
+    """
+    data_dir, keyring = node.open()
+    mac_key = keyring.audit_mac_key
+    logs = [expand_path(path) for path in audit_files] or [data_dir / "audit" / "audit.log"]
+    with closing(Database(data_dir / "store.db", keyring)) as database:
+        # A starting node reads the entries after the watermark to find writes that still lack an
+        # audit entry, so those entries must not be archived.
+        watermark = database.load_watermark()
+    for log in logs:
+        result = verify(raw_lines(log), mac_key, (), read_start_marker(log))
+        # The reason is stored in the authenticated start marker, in its released wording.
+        reason = "the older ones are archived"
+        if result.code not in (VerifyCode.OK, VerifyCode.TORN):
+            problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
+            if accept is None:
+                raise ConfigError(f"{log}: {problem} (use --accept REASON to archive it anyway)")
+            reason = f"accepted: {accept}; it was {problem}"
+        directory = expand_path(destination)
+        if len(logs) > 1:
+            directory /= log.parent.name
+        try:
+            archived = archive(log, directory, mac_key, up_to_seq=watermark.line, reason=reason)
+        except OSError as e:
+            raise CommandError(e) from None
+        if archived is None:
+            echo(f"{log}: nothing to move yet")
+        else:
+            first_seq, count = archived
+            echo(f"{log}: now starts at entry {first_seq}; {count} segments moved to {directory}")
+    return 0
+
+
+def _load_anchors(
+    keyring: Keyring, anchor_files: Sequence[str], peer: str | None, peer_cert: str
+) -> list[Checkpoint]:
+    """Load anchors from files and from the peer. All must be signed with this node's key."""
+    public_key = keyring.signer.public_key().public_bytes_raw().hex()
+    anchors: list[Checkpoint] = []
+    try:
+        for path in anchor_files:
+            pinned_key, checkpoints = read_anchors(expand_path(path))
+            _check_signer(pinned_key, public_key, path)
+            anchors += checkpoints
+        if peer is not None:
+            lines = _fetch_anchors(https_url(peer, "--peer"), peer_cert).split(b"\n")
+            pinned_key = msgspec.json.decode(lines[0], type=PinnedKey)
+            anchors += parse_checkpoints(pinned_key, lines[1:-1])
+            _check_signer(pinned_key, public_key, peer)
+    except (OSError, ValueError) as e:
+        raise ConfigError(f"cannot load the anchors: {e}") from None
+    except AnchorError as e:
+        raise ConfigError(f"the anchors cannot be trusted: {e}") from None
+    return anchors
+
+
+def _check_signer(pinned_key: PinnedKey, public_key: str, source: str) -> None:
+    if pinned_key.public_key != public_key:
+        raise AnchorError(
+            f"{source} contains anchors of {pinned_key.node}, signed with another log's key"
+        )
+
+
+def _fetch_anchors(url: str, certificate: str) -> bytes:
+    """Request `/audit/anchors` from the peer, which must present the given certificate."""
+    token = os.environ.get(TOKEN_VARIABLE)
+    if not token:
+        raise ConfigError(f"--peer requires a token in {TOKEN_VARIABLE}, which is not set")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False  # The pinned certificate is the only trust anchor.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    load_trusted(context, expand_path(certificate))
+    request = urllib.request.Request(  # noqa: S310 - https_url has checked the scheme
+        url + "/audit/anchors", headers={"Authorization": f"Bearer {token}"}
+    )
+    # Ignore proxy settings in the environment, as all other commands do.
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+    )
+    with opener.open(request, timeout=10) as response:
+        body: bytes = response.read()
+    return body

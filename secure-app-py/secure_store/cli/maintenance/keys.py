@@ -1,0 +1,200 @@
+"""The `cert` and `key` commands, which generate and rotate key material."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import time
+from contextlib import closing
+from typing import Any
+
+import click
+
+from secure_store.cli.common import NodeOptions, echo, expand_path, node_options
+from secure_store.cli.failures import CommandError
+from secure_store.cli.parsing import Command, Group
+from secure_store.cli.remote import (
+    ConnectionOptions,
+    connection_options,
+    resolve_single_url,
+    run_admin_request,
+)
+from secure_store.client import SecureClient
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.storage.data_dir import open_data_dir, stored_identity
+from secure_store.storage.database.database import Database
+from secure_store.storage.integrity.commit_marker import read_marker
+from secure_store.storage.integrity.inspection import find_unusable_data
+from secure_store.storage.integrity.repair import set_stray_wal_aside
+from secure_store.storage.integrity.stray_wal import has_stray_wal
+from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
+from secure_store.storage.writer.reencryption import ReencryptionJob
+from secure_store.transport.tls import make_certificate
+
+POLL_INTERVAL_S = 0.2
+
+
+@click.command(
+    "cert",
+    cls=Command,
+    examples=[
+        "main.py cert",
+        "main.py cert --host store-a.example --host 10.0.0.1 --cert a.crt --key a.key",
+    ],
+)
+@click.option("--cert", default=DEFAULT_CERT, show_default=True, help="Certificate file to create.")
+@click.option("--key", default=DEFAULT_KEY, show_default=True, help="Private key file to create.")
+@click.option("--host", "hosts", multiple=True, help="A host name or IP address. Can be repeated.")
+@click.option("--days", default=825, show_default=True, help="Validity period in days.")
+def cert_command(cert: str, key: str, hosts: tuple[str, ...], days: int) -> int:
+    """Generate a self-signed P-256 certificate and its key.
+
+    The key file gets mode 0600. Existing files are never overwritten.
+    """
+    if not 1 <= days <= 3650:
+        raise ConfigError(f"--days: expected 1 to 3650, got {days}")
+    cert_path, key_path = expand_path(cert), expand_path(key)
+    for path in (cert_path, key_path):
+        if path.exists():
+            raise ConfigError(f"{path} already exists and will not be overwritten")
+    try:
+        make_certificate(cert_path, key_path, hosts, days)
+    except OSError as e:
+        raise ConfigError(f"{e.filename or cert_path}: {e.strerror}") from None
+    echo(f"created {cert_path} and {key_path}")
+    return 0
+
+
+class _KeyGroup(Group):
+    """The `key` group, in which `key FILE` is short for `key make FILE`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Insert `make` before a single argument that is not a subcommand or a help flag."""
+        is_file = len(args) == 1 and args[0] not in (*self.commands, *ctx.help_option_names)
+        if is_file and not ctx.resilient_parsing:
+            args = ["make", *args]
+        return super().parse_args(ctx, args)
+
+
+key_group = _KeyGroup(
+    "key",
+    help="Generate a master key, or rotate keys.",
+    examples=[
+        "main.py key make /secure/a.key   # or: main.py key /secure/a.key",
+        "main.py key rotate --url https://127.0.0.1:8000",
+        "main.py key rotate --url https://127.0.0.1:8000 --master",
+    ],
+)
+
+
+@key_group.command("make", examples=["main.py key make /secure/a.key"])
+@click.argument("file")
+def make_key(file: str) -> int:
+    """Generate a master key and write it to a new file (mode 0600)."""
+    path = expand_path(file)
+    if path.exists():
+        raise ConfigError(f"{path} already exists and will not be overwritten")
+    try:
+        make_master_key(path)
+    except OSError as e:
+        raise ConfigError(f"{path}: {e.strerror}") from None
+    echo(f"created {path}; keep a copy elsewhere, because the data cannot be read without it")
+    return 0
+
+
+@key_group.command(
+    "rotate",
+    examples=[
+        "main.py key rotate --url https://127.0.0.1:8000",
+        "main.py key rotate --url https://127.0.0.1:8001 --master",
+        "main.py key rotate --id nodeA --master",
+    ],
+)
+@click.option("--master", "rotate_master", is_flag=True, help="Also replace the master key.")
+@click.option(
+    "--wait",
+    "wait_s",
+    default=600.0,
+    metavar="SECONDS",
+    help="How long to wait for re-encryption to finish, or 0 to return at once. Default: 600.",
+)
+@node_options
+@connection_options(single_node=True)
+def rotate_keys(
+    node: NodeOptions, connection: ConnectionOptions, rotate_master: bool, wait_s: float
+) -> int:
+    """Rotate the data key of one node.
+
+    The node re-encrypts every row in the background and then discards the old data key. Tokens are
+    not affected. Each node has its own keys, so run this command for both nodes. Use --url for a
+    running node and --id for a stopped one.
+
+    With --master, the new master key is read from <master key>.next on the node's machine, or
+    generated if that file does not exist. The old key is kept as <master key>.old. After this
+    command exits with 0, only older backups need it.
+    """
+    if node.id is None and node.data_dir is None:
+        return _rotate_online(connection, rotate_master, wait_s)
+    if connection.url:
+        raise ConfigError("use either --url or --id, not both")
+    return _rotate_offline(node, rotate_master)
+
+
+def _rotate_online(connection: ConnectionOptions, rotate_master: bool, wait_s: float) -> int:
+    url = resolve_single_url(connection)
+
+    async def rotate(client: SecureClient) -> dict[str, Any]:
+        response = await client.ask(url, "POST", "/admin/rotate", {"master": rotate_master})
+        deadline = time.monotonic() + wait_s
+        while True:
+            status = await client.ask(url, "GET", "/status")
+            # `resealing` is true while the node re-encrypts its rows.
+            if not status["resealing"] or time.monotonic() >= deadline:
+                return {**response, **status}
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    status = run_admin_request(connection, rotate)
+    key_id = status["data_key"]
+    if status["resealing"]:
+        echo(f"{status['id']}: new rows use data key {key_id}; re-encryption is still in progress")
+        return 3 if wait_s else 0  # Exit code 3: the wait timed out.
+    note = "" if status["data_keys"] == [key_id] else " (quarantined copies still need older keys)"
+    echo(f"{status['id']}: all rows are encrypted with data key {key_id}{note}")
+    return 0
+
+
+def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
+    data_dir, _ = node.open()
+    identity = stored_identity(data_dir)
+    if identity is None:
+        raise ConfigError(f"{data_dir} is not a node's data directory (no identity.json)")
+    if not (data_dir / "store.db").exists():
+        raise ConfigError(f"{data_dir / 'store.db'} does not exist")
+    lock = open_data_dir(data_dir, identity)  # This fails if the node is running.
+    master_path = node.resolve_master_key()
+    progress = "nothing has changed"
+    try:
+        keyring = open_keyring(data_dir / "keyring.json", master_path, finish=True)
+        if has_stray_wal(data_dir, keyring):
+            set_stray_wal_aside(data_dir)
+        if problem := find_unusable_data(data_dir, keyring, read_marker(data_dir)):
+            raise CorruptDataError(problem)
+        with closing(Database(data_dir / "store.db", keyring, writable=True)) as database:
+            key_id = replace_master(keyring, master_path) if rotate_master else keyring.rotate()
+            progress = f"data key {key_id} is in use, and the next start re-encrypts older rows"
+            job = ReencryptionJob(key_id)
+            is_finished = False
+            while not is_finished:
+                with database.transaction():
+                    is_finished = job.run_batch(database)
+        reason_to_keep = job.retire(keyring, data_dir)
+    except (OSError, sqlite3.Error, CorruptDataError) as e:
+        raise CommandError(f"{e}; {progress}") from None
+    finally:
+        lock.close()
+    if job.corrupt_rows:
+        raise CommandError(f"{reason_to_keep}; {progress}")
+    note = f" (older keys are kept: {reason_to_keep})" if reason_to_keep else ""
+    echo(f"all rows are encrypted with data key {key_id}{note}")
+    return 0

@@ -1,0 +1,24 @@
+"""The keys under which the store keeps its own data.
+
+Internal keys are replicated, encrypted and backed up like any other, so they need no record type of
+their own. No client can name one, because they contain a control character. They sort before every
+valid key.
+"""
+
+INTERNAL_PREFIX = "\x01"
+FIRST_VALID_KEY = " "
+
+# See api/credentials/approle_registry.py.
+APPROLES_PREFIX = INTERNAL_PREFIX + "approles/"
+ROLE_IDS_PREFIX = INTERNAL_PREFIX + "role_ids/"
+SECRET_IDS_PREFIX = INTERNAL_PREFIX + "secret_ids/"
+
+# See node/static_roles.py.
+REMOVED_TOKENS_KEY = INTERNAL_PREFIX + "removed_tokens"
+
+# See vault/mounts.py.
+MOUNTS_KEY = INTERNAL_PREFIX + "mounts"
+
+# See core/data/large_values.py.
+UPLOADS_PREFIX = INTERNAL_PREFIX + "uploads/"
+CHUNKS_PREFIX = INTERNAL_PREFIX + "chunks/"

@@ -1,0 +1,84 @@
+"""The store's rule for when the other node may be the source of a repair. This module does no I/O.
+
+A primary has every acknowledged write of its own epoch and of all earlier ones, unless its
+directory is outdated. A replica has them only if its primary did not continue alone, which only
+that primary's own files can show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from secure_store.core.replication.effects import DurableState
+from secure_store.core.replication.messages import Role
+from secure_store.storage.data_dir import WITNESS_MEMBER
+from secure_store.vendor.nodekit.lifecycle.facts import Condition, Report
+
+
+class LogFacts(msgspec.Struct, frozen=True):
+    """The `detail` of a node's report. Unknown fields are ignored."""
+
+    role: Role = Role.UNJOINED
+    epoch: int = 0
+    last_seq: int = 0  # The last durable record.
+    is_in_step: bool = False  # On a replica: `DurableState.confirmed_in_step`.
+    has_damaged_rows: bool = False
+    last_record_epoch: int = 0  # It is 0 until the node has opened its database.
+    initial_role: Role = Role.UNJOINED  # The role that the node's flags give it in a new cluster.
+
+
+def read_facts(report: Report) -> LogFacts:
+    """Return the facts in a report. Those of an invalid one prove nothing."""
+    try:
+        return msgspec.msgpack.decode(report.detail, type=LogFacts)
+    except msgspec.DecodeError:
+        return LogFacts()
+
+
+def find_peer(reports: Sequence[Report]) -> Report | None:
+    """Return the report of the other node, as opposed to the witness's."""
+    return next((report for report in reports if report.member != WITNESS_MEMBER), None)
+
+
+def find_gap(
+    condition: Condition,
+    state: DurableState,
+    peer: Report,
+    *,
+    own: LogFacts,
+    required_seq: int,
+    is_replicated: bool,
+) -> str | None:
+    """Return why the peer may lack a write that this node has acknowledged, or None.
+
+    Args:
+        condition: The condition of this node's directory.
+        state: This node's last known state.
+        peer: The running peer's report.
+        own: The facts about this node's log.
+        required_seq: The last record that is known to have been decided in this node's epoch.
+        is_replicated: `CommitMarker.is_replicated` of a damaged database.
+    """
+    facts, name = read_facts(peer), peer.member
+    if peer.condition is not Condition.INTACT:
+        return f"The data directory of {name} is {peer.condition}"
+    if facts.has_damaged_rows and condition is Condition.DAMAGED:
+        return f"The data of {name} is damaged too"
+    if facts.epoch < state.epoch:
+        return f"{name} is in epoch {facts.epoch}, but this node has reached epoch {state.epoch}"
+    if facts.epoch == state.epoch and facts.last_seq < required_seq:
+        return f"{name} ends at record {facts.last_seq}, but record {required_seq} was acknowledged"
+    if facts.role is Role.PRIMARY:
+        return None
+    # An outdated primary keeps its log and fetches the rest. A damaged one resigns.
+    can_fetch = state.role is Role.PRIMARY and condition is Condition.OUTDATED
+    is_prefix = facts.last_record_epoch == own.last_record_epoch and facts.last_seq <= own.last_seq
+    if can_fetch and facts.last_record_epoch != state.epoch and not is_prefix:
+        # If this epoch began on an old copy, replication would overwrite the peer's real log.
+        return f"The log of {name} does not continue this node's log"
+    can_resign = (is_replicated or state.is_resigning) and facts.is_in_step
+    if facts.epoch == state.epoch and (can_fetch or can_resign):
+        return None
+    return f"{name} is a replica, and may lack writes that this node acknowledged alone"

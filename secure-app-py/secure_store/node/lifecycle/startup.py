@@ -1,0 +1,212 @@
+"""The part of a start that precedes opening the database: inspection, inquiries and repair."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import AsyncExitStack
+from functools import partial
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
+from secure_store.config import Config, ConfigError
+from secure_store.core.replication.messages import Role
+from secure_store.metrics import Metrics
+from secure_store.node.lifecycle.directory import Directory
+from secure_store.node.lifecycle.proof import find_peer, read_facts
+from secure_store.node.signals import install_sighup_handler
+from secure_store.storage.audit.audit_files import segments
+from secure_store.storage.integrity import commit_marker, repair
+from secure_store.storage.integrity.inspection import inspect_data
+from secure_store.storage.keyring import Keyring
+from secure_store.transport.inquiries import create_inquiries
+from secure_store.transport.link import PEER_PATH, PEER_SERVICE
+from secure_store.transport.listener import Listener
+from secure_store.transport.tls import Tls
+from secure_store.transport.witness_link import WITNESS_PATH, WITNESS_SERVICE
+from secure_store.vendor.nodekit.http.application import Api
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.request import Request
+from secure_store.vendor.nodekit.http.routes import Route
+from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.lifecycle.disk.errors import is_busy
+from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
+from secure_store.vendor.nodekit.lifecycle.gate import wait_until_usable, waiting_error
+from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from secure_store.vendor.nodekit.lifecycle.record import read_record
+from secure_store.vendor.nodekit.system import process
+
+# How long a start waits for the first response of the peer, and for that of the witness. A node
+# that may bootstrap waits longer, so that a peer which starts at the same time responds to it.
+SURVEY_S = 0.25
+BOOTSTRAP_SURVEY_S = 1.0
+DRAIN_TIMEOUT_S = 0.2
+
+
+def check_files(config: Config) -> None:
+    """Raise `ConfigError` for an unprepared directory or a missing keyring. Nothing is written."""
+    keyring_path, database_path = config.data_dir / "keyring.json", config.data_dir / "store.db"
+    record = read_record(config.data_dir)
+    # With either file, the inspection recognizes a missing database as damage.
+    has_had_data = commit_marker.read_marker(config.data_dir) or (record and record.history.runs)
+    has_audit_log = segments(config.data_dir / "audit" / "audit.log")
+    if (database_path.exists() or has_had_data or has_audit_log) and not keyring_path.exists():
+        raise ConfigError(
+            f"keyring missing: restore {keyring_path}, which contains the keys for "
+            f"{database_path}, or see secure-app-py/docs/operating.md"
+        )
+    if (
+        keyring_path.exists()
+        and not database_path.exists()
+        and not has_had_data
+        and any(map(segments, config.audit_files))
+    ):
+        raise ConfigError(
+            f"database missing: {database_path} does not exist, but the audit log does; put the "
+            "file back, or restore a backup into an empty directory"
+        )
+    if not keyring_path.exists():
+        Directory(config).lifecycle.load(Inspection(Condition.EMPTY))
+
+
+class Startup:
+    """One passage through the lifecycle's gate.
+
+    Args:
+        config: The node's settings.
+        directory: The directory's lifecycle.
+        keyring: The open keyring.
+        tls: The contexts for the peer.
+        known_damage: The damage for which this process has stopped its node, or "".
+    """
+
+    def __init__(
+        self, config: Config, directory: Directory, keyring: Keyring, tls: Tls, known_damage: str
+    ) -> None:
+        self._config = config
+        self._directory = directory
+        self._lifecycle = directory.lifecycle
+        self._keyring = keyring
+        self._tls = tls
+        self._known_damage = known_damage
+        self._inquiries = create_inquiries(
+            self._lifecycle, tls, on_outdated_peer=directory.record_outdated_peer
+        )
+
+    async def run(
+        self, listening_socket: socket.socket, witness_tls: Tls | None, stop: asyncio.Event
+    ) -> bool:
+        """Wait until the database can be opened, and replace it if it is damaged.
+
+        Returns:
+            False if `stop` was set first.
+
+        Raises:
+            ConfigError: The directory is unusable, and no other node can repair it.
+            OSError: A file cannot be moved or written.
+        """
+        config, lifecycle = self._config, self._lifecycle
+        is_new = config.replica is not None and not (config.data_dir / "store.db").exists()
+        install_sighup_handler(stop, lambda: None)
+        async with AsyncExitStack() as stack:
+            if config.witness is not None and witness_tls is not None:
+                witness = create_inquiries(
+                    lifecycle, witness_tls, [config.witness], WITNESS_SERVICE, WITNESS_PATH
+                )
+                stack.push_async_callback(witness.stop)
+                await witness.wait(SURVEY_S)
+            is_usable = await wait_until_usable(
+                lifecycle,
+                self._inspect,
+                self._inquiries,
+                stop_event=stop,
+                listen=partial(self._listen, listening_socket, stack),
+                survey_s=BOOTSTRAP_SURVEY_S if is_new else SURVEY_S,
+                is_usable=self._is_usable,
+            )
+            if is_usable and lifecycle.condition is Condition.DAMAGED:
+                self._start_repair()
+            elif is_usable:
+                repair.set_damaged_marker_aside(config.data_dir)
+                if self._directory.stored.has_stray_wal:
+                    repair.set_stray_wal_aside(config.data_dir)
+        return is_usable
+
+    def _inspect(self) -> Inspection:
+        config = self._config
+        # With another directory's keys, an intact database would look damaged.
+        if not self._keyring.matches_file():
+            raise ConfigError(
+                f"{config.data_dir / 'keyring.json'} has changed: start the node again"
+            )
+        try:
+            self._directory.stored = stored = inspect_data(
+                config.data_dir, self._keyring, config.audit_files, self._known_damage
+            )
+        except ConfigError as e:
+            cause = e.__context__ or e
+            if not is_busy(cause, config.data_dir / commit_marker.FILE_NAME):
+                raise
+            return Inspection(Condition.UNREADABLE, problem=str(e))
+        if not self._inquiries.urls:
+            self._inquiries.urls = self._directory.peer_urls()
+            self._inquiries.untried.update(self._inquiries.urls)
+        return stored.inspection
+
+    def _is_usable(self, lifecycle: Lifecycle) -> bool:
+        """Return whether to proceed. An outdated node opens, so that it can be promoted."""
+        if self._directory.check_outdated_peer() and lifecycle.condition is Condition.EMPTY:
+            return False
+        if len(self._config.peers) > 1 and not self._directory.confirm_peer_order():
+            return False
+        if lifecycle.condition is Condition.DAMAGED:
+            return lifecycle.state is State.REPAIRING
+        return lifecycle.state not in (State.REFUSED, State.RETRYING)
+
+    async def _listen(self, listening_socket: socket.socket, stack: AsyncExitStack) -> None:
+        def healthz(request: Request) -> None:
+            request.respond(b'{"status":"alive"}')
+
+        def readyz(_: Request) -> None:
+            raise waiting_error(self._lifecycle)
+
+        # There is no /metrics, because that route needs a token and an audit entry.
+        routes = (
+            Route("GET", "/healthz", healthz, "", None),
+            Route("GET", "/readyz", readyz, "", None),
+            Route("GET", PEER_PATH, self._accept, "", None, streams=True),
+        )
+        max_connections = process.raise_descriptor_limit() // 4
+        server = HttpServer(PEER_SERVICE, max_connections)
+        server.serve(Api(PEER_SERVICE, routes, Metrics(), fallback_error=self._build_error))
+        listener = Listener(lambda: self._tls.server, lambda *_: None, max_connections)
+        await server.listen(listening_socket, None, listener.accept)
+        stack.push_async_callback(server.stop, DRAIN_TIMEOUT_S)
+
+    def _build_error(self) -> ApiError:
+        """Return the response to any request for data, which certainly has had no effect."""
+        error = self._directory.standing().suspension or "Not ready"
+        reason = self._lifecycle.not_ready_reason or "starting"
+        return ApiError(503, error, headers=RETRY_HEADERS, reason=reason, definite=True)
+
+    async def _accept(self, request: web.BaseRequest) -> web.StreamResponse:
+        ssl_object = request.get_extra_info("ssl_object")
+        if ssl_object is None or not self._tls.is_peer(ssl_object.getpeercert(True)):
+            raise ApiError(403, "Peer certificate required")
+        return await self._inquiries.accept(request)
+
+    def _start_repair(self) -> None:
+        config, lifecycle, marker = self._config, self._lifecycle, self._directory.stored.marker
+        if marker.state.role is Role.UNJOINED and (peer := find_peer(lifecycle.running_peers())):
+            state = replace(
+                marker.state,
+                cluster_id=peer.cluster_id,
+                epoch=read_facts(peer).epoch,
+                peer_id=peer.member,
+            )
+            marker = replace(marker, state=state)
+        repair.start_repair(config.data_dir, self._keyring, marker, lifecycle.inspection.problem)
+        self._directory.stored = inspect_data(config.data_dir, self._keyring, ())
+        lifecycle.renew(self._directory.stored.inspection)

@@ -1,0 +1,106 @@
+"""Archiving of old audit log segments.
+
+The segments move to another directory, where they can be verified as a log of their own. The
+remaining log no longer starts at entry 1, so an authenticated start marker, `audit.log.begin`,
+tells `audit verify` where it starts.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from pathlib import Path
+
+import msgspec
+
+from secure_store.core.audit import StartMarker, normalize_line, parse_line
+from secure_store.storage.audit.audit_files import segment_numbers, segment_path, segments
+from secure_store.vendor.nodekit.system.files import (
+    copy_mode_and_owner,
+    sync,
+    sync_directory,
+    unlink,
+    write_durably,
+)
+
+_CHUNK_BYTES = 1 << 20
+
+
+def start_marker_path(log: Path) -> Path:
+    """Return the path of a log's start marker."""
+    return log.with_name(f"{log.name}.begin")
+
+
+def read_start_marker(log: Path) -> StartMarker | None:
+    """Return a log's start marker without verifying it, or None if it is missing or malformed."""
+    try:
+        return msgspec.json.decode(start_marker_path(log).read_bytes(), type=StartMarker)
+    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
+        return None  # Without a marker, the log must start at entry 1.
+
+
+def archive(
+    log: Path, directory: Path, key: bytes, *, up_to_seq: int, reason: str
+) -> tuple[int, int] | None:
+    """Move complete segments to `directory`, and write a start marker for the remaining log.
+
+    Only segments whose entries are all at or before `up_to_seq` are moved. The node may be running.
+    Segments are copied before they are deleted, so a crash cannot lose entries.
+
+    Returns:
+        The first remaining sequence number and the number of moved segments, or None if there was
+        nothing to do.
+    """
+    # (segment, first sequence number, first line). The last candidate stays and starts the log.
+    candidates: list[tuple[Path, int, bytes]] = []
+    for segment in segments(log):
+        first_entry = _read_first_line(segment)
+        if first_entry is None or (candidates and first_entry[0] - 1 > up_to_seq):
+            break
+        candidates.append((segment, *first_entry))
+    if not candidates:
+        return None
+    *to_move, (_, seq, line) = candidates
+    marker = read_start_marker(log)
+    if not to_move and (seq == 1 or (marker is not None and marker.seq == seq)):
+        return None
+    if to_move:
+        _copy_segments(log, [segment for segment, _, _ in to_move], directory)
+    marker = StartMarker(seq, hashlib.sha256(line).hexdigest(), reason).with_mac(key)
+    write_durably(start_marker_path(log), msgspec.json.encode(marker), like=log)
+    for segment, _, _ in to_move:
+        unlink(segment)
+    sync_directory(log.parent)
+    return seq, len(to_move)
+
+
+def _copy_segments(log: Path, to_move: list[Path], directory: Path) -> None:
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    target = directory / log.name
+    if not segments(target) and start_marker_path(log).exists():
+        write_durably(start_marker_path(target), start_marker_path(log).read_bytes())
+    archived = {_read_first_line(existing) for existing in segments(target)}
+    for segment in to_move:
+        # Skip a segment that an interrupted run has already copied.
+        if _read_first_line(segment) not in archived:
+            _copy_file(segment, segment_path(target, max(segment_numbers(target), default=0) + 1))
+    sync_directory(directory)
+
+
+def _read_first_line(segment: Path) -> tuple[int, bytes] | None:
+    """Return the sequence number and raw line of a segment's first entry, if it is valid."""
+    with segment.open("rb") as f:
+        raw = normalize_line(f.readline())
+    parsed = parse_line(raw)
+    return None if parsed is None else (parsed.line.seq, raw)
+
+
+def _copy_file(source: Path, target: Path) -> None:
+    temp_path = target.with_name(f".{target.name}.new")
+    with source.open("rb") as f, temp_path.open("wb") as out:
+        copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
+        while chunk := f.read(_CHUNK_BYTES):
+            out.write(chunk)
+        out.flush()
+        sync(out.fileno())
+    temp_path.replace(target)

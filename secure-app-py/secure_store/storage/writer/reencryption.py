@@ -1,0 +1,106 @@
+"""Background re-encryption of all rows with the newest data key.
+
+The writer thread runs one batch at a time between its commits. No other thread encrypts rows, so
+rows that are written during the pass already use the newest key. The pass stores no progress,
+because each ciphertext starts with its key ID. After a crash, a new pass skips the rows that are
+done. Old data keys are retired only after a complete pass has been committed.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from secure_store.config import command_line
+from secure_store.core.data.kv import CorruptDataError
+from secure_store.storage.database.connection import SUMMARY_ROW
+from secure_store.storage.database.database import Database
+from secure_store.storage.database.row_tables import TABLES, Table
+from secure_store.storage.keyring import ID_BYTES, Keyring
+
+BATCH_ROWS = 512  # Rows examined per batch.
+BATCH_BYTES = 256 << 10  # Bytes re-encrypted per batch.
+
+
+class ReencryptionJob:
+    """One pass over all tables. `target` is the ID of the newest data key at its start."""
+
+    def __init__(self, target: int) -> None:
+        self.target = target
+        self.reencrypted_rows = 0
+        self.corrupt_rows = 0
+        self._table_index = 0
+        self._last_sort_value = TABLES[0].before_first
+        # The position and both row counts before the current batch, for `undo`.
+        self._saved_progress = self._table_index, self._last_sort_value, 0, 0
+
+    def run_batch(self, database: Database) -> bool:
+        """Re-encrypt the next rows in the caller's transaction. Return True when the pass is done.
+
+        Rows that cannot be decrypted are counted and skipped, and their data key must be kept.
+        """
+        self._saved_progress = (
+            self._table_index,
+            self._last_sort_value,
+            self.reencrypted_rows,
+            self.corrupt_rows,
+        )
+        table = TABLES[self._table_index]
+        rows = database.db.execute(table.page_sql, (self._last_sort_value, BATCH_ROWS)).fetchall()
+        size = 0
+        for *identity, header in rows:
+            self._last_sort_value = identity[0]
+            if int.from_bytes(header[:ID_BYTES], "big") >= self.target:
+                continue
+            size += self._reencrypt_row(database, table, identity, header)
+            if size >= BATCH_BYTES:
+                return False
+        if len(rows) < BATCH_ROWS:
+            self._table_index += 1
+            if self._table_index == len(TABLES):
+                return True
+            self._last_sort_value = TABLES[self._table_index].before_first
+        return False
+
+    def undo(self) -> None:
+        """Rewind to the start of the last batch, because its transaction was rolled back."""
+        self._table_index, self._last_sort_value, self.reencrypted_rows, self.corrupt_rows = (
+            self._saved_progress
+        )
+
+    def retire(self, keyring: Keyring, data_dir: Path) -> str:
+        """Retire the old data keys. Return the reason if they must be kept, or else ""."""
+        if self.corrupt_rows:
+            # This text reaches the audit log, so it keeps its released wording. "Do not open" means
+            # that the rows cannot be decrypted.
+            return f"{self.corrupt_rows} rows do not open: run {command_line('doctor')}"
+        if any(data_dir.glob("quarantine-*.db")):
+            return "there are quarantined copies"
+        try:
+            keyring.retire(self.target)
+        except OSError as e:
+            return str(e)
+        return ""
+
+    def _reencrypt_row(
+        self, database: Database, table: Table, identity: list[Any], header: bytes
+    ) -> int:
+        """Re-encrypt one row and return its size in bytes, or 0 if it cannot be decrypted.
+
+        `header` is the key ID and nonce of the old ciphertext.
+        """
+        (ciphertext,) = database.db.execute(table.read_sql, identity[:1]).fetchone()
+        aad = table.aad(*identity)
+        try:
+            new_ciphertext = database.keyring.encrypt(
+                aad, database.keyring.decrypt(aad, ciphertext)
+            )
+        except CorruptDataError:
+            self.corrupt_rows += 1
+            return 0
+        database.db.execute(table.write_sql, (new_ciphertext, identity[0]))
+        if table.row_id is not None and identity[0] != SUMMARY_ROW:
+            database.track_delete(table.row_id(*identity), header)
+            database.track_insert(table.row_id(*identity), new_ciphertext)
+        self.reencrypted_rows += 1
+        return len(new_ciphertext)
