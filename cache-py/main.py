@@ -1,4 +1,4 @@
-"""Start one cache node. Run `python main.py --help` for the list of flags."""
+"""Start one node, or run a subcommand such as `doctor`. See `python main.py --help`."""
 
 from __future__ import annotations
 
@@ -24,14 +24,16 @@ if __name__ == "__main__":
     if sys.version_info < MIN_PYTHON:
         sys.exit(f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}.")
 
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signal_number, exit_immediately)
+    # A subcommand keeps the default handlers, so that an interrupted one does not report success.
+    if not (sys.argv[1:] and sys.argv[1][:1].isalpha()):
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signal_number, exit_immediately)
 
     # This import takes a few tenths of a second, so the handlers above are installed first.
     try:
-        from mesi_cache.server import main
+        from mesi_cache.vendor.nodekit.system.process import run_script
 
-        sys.exit(main(sys.argv[1:]))
+        sys.exit(run_script("mesi_cache"))
     except ModuleNotFoundError as error:
         install = f'python -m pip install -r "{REQUIREMENTS}"'
         sys.exit(f"The package {error.name} is missing, so run: {install}")

@@ -15,7 +15,6 @@ from mesi_cache import config
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, open_member
 from mesi_cache.storage.database.sqlite_store import SqliteFile
-from mesi_cache.vendor.nodekit.config.reloading import accept_reload_signal
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.observability.health_log import HealthLog
 from mesi_cache.vendor.nodekit.system import process
@@ -33,7 +32,7 @@ def main(argv: Sequence[str]) -> int:
 def run(argv: Sequence[str]) -> int:
     """Parse `argv`, open the node's resources and serve. Return the exit status."""
     node_config = config.read(argv)
-    accept_reload_signal(node_config)
+    process.accept_reload_signal(node_config)
     logs.configure(
         node_config.node_id, node_config.log_format, node_config.log_level, service="mesi-cache"
     )

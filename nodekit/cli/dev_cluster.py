@@ -25,7 +25,7 @@ import click
 
 from ..client import admin_client
 from ..config import settings
-from ..system import ports
+from ..system import ports, remedies
 from ..system import process as this_process
 from .layouts import HOST as HOST
 from .layouts import NodeSpec as NodeSpec
@@ -49,8 +49,7 @@ else:
 _IMPORT_ROOT = Path(__file__).resolve().parents[__name__.count(".")]
 # The import root is appended to sys.path, so that it cannot shadow other modules.
 _NODE_SCRIPT = (
-    f"import sys; sys.path.append({str(_IMPORT_ROOT)!r}); "
-    f"from {__name__} import run_node; run_node()"
+    f"import sys; sys.path.append({str(_IMPORT_ROOT)!r}); from {__name__} import run_node"
 )
 
 
@@ -226,7 +225,7 @@ async def _supervise(
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-c",
-            _NODE_SCRIPT,
+            f"{_NODE_SCRIPT}; run_node({remedies.launcher!a})",
             package,
             os.getcwd(),
             *node.flags,
@@ -327,7 +326,7 @@ def _client_variables(
 # --- Code that runs in the node's process ---
 
 
-def run_node() -> None:
+def run_node(launcher: tuple[str, ...]) -> None:
     """Run a node until standard input is closed.
 
     The arguments are the package, the user's working directory and the flags. The node itself runs
@@ -335,6 +334,7 @@ def run_node() -> None:
     """
     package, user_directory, *flags = sys.argv[1:]
     settings.base_directory = Path(user_directory)
+    remedies.launcher = launcher
     signal.signal(signal.SIGINT, this_process.exit_immediately)
     threading.Thread(target=_stop_on_stdin_eof, daemon=True).start()
     sys.exit(this_process.serve(package, flags))

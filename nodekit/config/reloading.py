@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
-import signal
-import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from .errors import ConfigError
-
-if TYPE_CHECKING:
-    from .settings import NodeConfig
 
 log = logging.getLogger(__name__)
 
@@ -97,14 +92,3 @@ def _read_file_state(path: Path) -> object:
     except OSError:
         return None
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
-
-
-def accept_reload_signal(config: NodeConfig) -> None:
-    """Keep a node that has reloadable files from dying of SIGHUP.
-
-    Renewal hooks and service managers commonly send SIGHUP to request a reload. The node reloads
-    changed files by itself, so the signal needs no action.
-    """
-    has_secret_file = config.cluster_secret and config.cluster_secret.file
-    if sys.platform != "win32" and (config.tokens_file or config.tls or has_secret_file):
-        signal.signal(signal.SIGHUP, lambda *_: None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import StrEnum
+from enum import Enum, StrEnum
 
 import msgspec
 
@@ -33,6 +33,33 @@ class State(StrEnum):
     WAITING = "waiting"
     REFUSED = "refused"
     RETRYING = "retrying"
+
+
+class Reason(Enum):
+    """The reasons not to serve that all services share. Each service has an enum with its own.
+
+    A value is the template of the message. `me` is the node's record, and `peer` is the report that
+    has caused a refusal.
+    """
+
+    STARTING = "starting"
+    UNREADABLE = "The node keeps trying to read it"
+    FOREIGN_CLUSTER = (
+        "The data directory belongs to cluster {me.cluster_id}, but {peer.member} belongs to "
+        "cluster {peer.cluster_id}. Restart the node that has the wrong directory with its own, or "
+        "with an empty one if that is lost"
+    )
+    DUPLICATE = (
+        "Another process is already connected to {peer.member} as {me.member}. Stop one of the "
+        "two. A copy of a data directory must not run beside its original"
+    )
+    NOT_A_MEMBER = (
+        "The running cluster does not list {me.member}, and its stored member list applies instead "
+        "of --peers. To add this node, start it with --join and a member's address instead of "
+        "--peers"
+    )
+    AWAITING_COPY = "The node is waiting for its peers to send the data"
+    COPYING = "The node is copying the data from its peers"
 
 
 class Inspection(msgspec.Struct, frozen=True):

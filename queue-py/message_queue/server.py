@@ -34,7 +34,6 @@ from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.disk_space import free_space_for_startup
 from message_queue.storage.integrity.metadata_repair import repair_metadata
 from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
-from message_queue.vendor.nodekit.config.reloading import accept_reload_signal
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import TlsContexts
 from message_queue.vendor.nodekit.http.auth import Right, Tokens
@@ -76,7 +75,7 @@ def main(argv: Sequence[str]) -> int:
 
 def run(config: Config) -> int:
     """Bind the socket, load certificates and tokens, and run the node until it stops."""
-    accept_reload_signal(config)
+    process.accept_reload_signal(config)
     declarations = Declarations.load(config.queues_file) if config.queues_file else Declarations()
     # Bind before touching the data directory, so that a port conflict leaves no files behind.
     with (

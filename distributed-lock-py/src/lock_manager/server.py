@@ -28,7 +28,6 @@ from lock_manager.storage import Store, StoreError, startup
 from lock_manager.storage.loading import startup_errors
 from lock_manager.transport.joining import JOIN_PATH, JoinListener
 from lock_manager.transport.peers import LINK_PATH, PeerTransport
-from lock_manager.vendor.nodekit.config.reloading import accept_reload_signal
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
@@ -77,7 +76,7 @@ def main(argv: Sequence[str]) -> int:
 
 def run(config: Config) -> int:
     """Bind the sockets, open the store, and serve until the node stops."""
-    accept_reload_signal(config)
+    process.accept_reload_signal(config)
     logs.configure(config.node_id, config.log_format, config.log_level, service="lock-manager")
     # Open the data directory last, so that an earlier startup error leaves nothing on disk.
     with ExitStack() as stack:
