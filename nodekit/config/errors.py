@@ -6,4 +6,4 @@ class ConfigError(Exception):
 
 
 class DirectoryError(ConfigError):
-    """The contents of the data directory prevent the start, which an empty cluster would not."""
+    """The node cannot start because of what its data directory contains."""

@@ -34,8 +34,14 @@ class ReloadableContext(ssl.SSLContext):
     new key fails. This one therefore delegates to a context that is replaced as a whole.
     """
 
-    get_current: Callable[[], ssl.SSLContext]
-    reload_if_changed: Callable[[], None]
+    def __init__(
+        self, protocol: int, loaded: Reloadable[tuple[ssl.SSLContext, ssl.SSLContext]]
+    ) -> None:
+        """Follow the server's or the client's context in `loaded`, depending on `protocol`."""
+        self.get_current: Callable[[], ssl.SSLContext] = lambda: loaded.value[
+            0 if protocol == ssl.PROTOCOL_TLS_SERVER else 1
+        ]
+        self.reload_if_changed = loaded.poll
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Create a TLS connection for an event loop."""
@@ -60,11 +66,8 @@ class TlsContexts:
         self._expiry_s: dict[str, float] = {}
         paths = [path for path in (files.cert, files.key, files.ca) if path is not None]
         loaded = Reloadable("TLS certificates", paths, self._load)
-        self.server = ReloadableContext(ssl.PROTOCOL_TLS_SERVER)
-        self.client = ReloadableContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.server.get_current = lambda: loaded.value[0]
-        self.client.get_current = lambda: loaded.value[1]
-        self.server.reload_if_changed = self.client.reload_if_changed = loaded.poll
+        self.server = ReloadableContext(ssl.PROTOCOL_TLS_SERVER, loaded)
+        self.client = ReloadableContext(ssl.PROTOCOL_TLS_CLIENT, loaded)
 
     def certificate_expiry(self) -> Mapping[str, float]:
         """Return the Unix times at which the loaded `own` and `trusted` certificates expire."""

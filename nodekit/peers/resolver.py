@@ -134,7 +134,7 @@ def new_session(
 
 
 class LazySession:
-    """A long-lived HTTP client, which is created on first use with the arguments of `new_session`."""
+    """A long-lived HTTP client, created on first use with the arguments of `new_session`."""
 
     def __init__(self, ssl: SSLContext | None = None, **options: Any) -> None:
         self._create = partial(new_session, ssl, **options)

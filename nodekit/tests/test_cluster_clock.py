@@ -6,6 +6,7 @@ import os
 import random
 from itertools import permutations
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -52,7 +53,7 @@ class Machine(HostClocks):
         if reboot:
             self.booted_ms, self.boot_count = self.world.true_ms, self.boot_count + 1
         self.clock = ClusterClock(self.stored, host=self)
-        self.clock.on_changed = self.save
+        self.clock.has_changed = mock.Mock(set=self.save)
         self.save()
 
     def save(self) -> None:

@@ -20,7 +20,14 @@ from nodekit.http.routes import Route
 from nodekit.peers import connections, resolver
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
-from nodekit.peers.handshake import OUTDATED_PEER, Handshake, OutdatedPeerError, decode_first_frame
+from nodekit.peers.handshake import (
+    OUTDATED_PEER,
+    Cause,
+    Handshake,
+    LinkFailure,
+    OutdatedPeerError,
+    decode_first_frame,
+)
 from nodekit.peers.proofs import LinkProofs
 from nodekit.tests.support import Counters, send_raw, serving, wait_until
 from nodekit.tests.test_tls import make_certificate, save_pem
@@ -70,7 +77,7 @@ class Peer:
             on_batch=self.on_batch,
             on_up=self.on_up,
             on_down=self.down.append,
-            on_rejected=lambda key, reason: self.rejections.append((key, reason)),
+            on_rejected=lambda key, failure: self.rejections.append((key, failure.text)),
             secret=None if secret is None else ClusterSecret(secret),
             client_ssl=tls.client if tls else None,
             versions=versions,
@@ -298,13 +305,15 @@ async def test_missing_peers_are_reported_with_reason(
         one.links.connect(
             {"two": unused_url, "three": two.url, "four": two.url.replace("http", "https")}
         )
-        await wait_until(lambda: "not connected yet" not in one.links.missing.values())
-        assert one.links.missing["two"] == "connection refused"
+        await wait_until(
+            lambda: all(each.cause is not Cause.NOT_DIALED for each in one.links.missing.values())
+        )
+        assert one.links.missing["two"] == LinkFailure(Cause.NOT_RUNNING, "connection refused")
         assert (
-            one.links.missing["three"]
+            one.links.missing["three"].text
             == "expected node 'three' at this address, but found 'two': check --peers"
         )
-        assert "TLS handshake failed" in one.links.missing["four"]
+        assert "TLS handshake failed" in one.links.missing["four"].text
         assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 3
 
 
@@ -318,7 +327,9 @@ async def test_address_of_another_node_is_forgotten(monkeypatch: pytest.MonkeyPa
     one, two = Peer("one"), Peer("two")
     async with one.serving(), two.serving():
         one.links.connect({"three": two.url})
-        await wait_until(lambda: "DNS lookup of localhost failed" in one.links.missing["three"])
+        await wait_until(
+            lambda: "DNS lookup of localhost failed" in one.links.missing["three"].text
+        )
         assert len(one.rejections) == 1
 
 
@@ -354,7 +365,7 @@ async def test_untrusted_certificate_error_mentions_tls_ca(tmp_path: Path) -> No
     async with three.serving(), pair(one, two):
         await wait_until(lambda: one.up)
         one.links.connect({"three": three.url})
-        await wait_until(lambda: "--tls_ca" in one.links.missing["three"])
+        await wait_until(lambda: "--tls_ca" in one.links.missing["three"].text)
 
 
 async def test_wrong_upgrade_protocol_gets_426(caplog: pytest.LogCaptureFixture) -> None:

@@ -125,7 +125,7 @@ async def test_gate_stays_closed_until_the_directory_is_readable(tmp_path, monke
     for name in ("QUIET_START_S", "MIN_INSPECTION_INTERVAL_S", "INSPECTION_PAUSE_FACTOR"):
         monkeypatch.setattr(gate, name, 0)
     monkeypatch.setattr(gate, "systemd", mock.Mock())
-    lifecycle = Lifecycle(tmp_path, "service", "a", find_missing_proof=lambda *_: None)
+    lifecycle = Lifecycle(tmp_path, "service", "a", mock.Mock(members=tuple, detail=bytes))
     inspect = mock.Mock(
         side_effect=OSError(errno.EMFILE, "injected"), return_value=Inspection(Condition.INTACT)
     )

@@ -6,6 +6,7 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
+from enum import Enum
 from itertools import permutations, product
 from pathlib import Path
 from random import Random
@@ -16,14 +17,39 @@ import pytest
 from nodekit.config.settings import ConfigError
 from nodekit.lifecycle import record
 from nodekit.lifecycle.decision import decide
+from nodekit.lifecycle.directory import OpenDirectoryFacts
 from nodekit.lifecycle.facts import Condition, History, Inspection, Report, Run, Sighting, State
 from nodekit.lifecycle.lifecycle import Lifecycle
 
 NAMES = ("a", "b", "c")
 
 
-def needs_two_intact(peers: Sequence[Report]) -> str | None:
-    return None if sum(peer.condition is Condition.INTACT for peer in peers) >= 2 else "Start them"
+class Wait(Enum):
+    PEERS = "Start them"
+
+
+class ToyFacts(OpenDirectoryFacts):
+    """The facts of a service whose repair needs two intact peers."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def members(self) -> Sequence[str]:
+        return NAMES
+
+    def find_missing_proof(self, peers: Sequence[Report]) -> Wait | None:
+        return (
+            None if sum(peer.condition is Condition.INTACT for peer in peers) >= 2 else Wait.PEERS
+        )
+
+    def position(self) -> int:
+        return inspect(self.directory).position
+
+    def has_moved(self) -> bool:
+        return False
+
+    def on_change(self) -> None:
+        pass
 
 
 def inspect(directory: Path) -> Inspection:
@@ -36,27 +62,28 @@ def inspect(directory: Path) -> Inspection:
 
 def load(directory: Path, name: str, **options: bool) -> Lifecycle:
     directory.mkdir(parents=True, exist_ok=True)
-    node = Lifecycle(directory, "toy", name, find_missing_proof=needs_two_intact, **options)
-    node.members = lambda: NAMES
+    node = Lifecycle(directory, "toy", name, ToyFacts(directory), fresh_start="", **options)
     node.load(inspect(directory))
     return node
 
 
 async def save(node: Lifecycle) -> None:
-    await node.start(lambda: inspect(node.directory).position, lambda: False)
-    await node.stop()
+    node.open(ToyFacts(node.directory))
+    await node.wait_until_recorded()
+    await node.close()
 
 
 async def exchange(nodes: Sequence[Lifecycle]) -> None:
     """Let the nodes save their records and report to each other until nothing is left to learn."""
     for _ in range(3):
         for node in nodes:
-            await node.start(lambda node=node: inspect(node.directory).position, lambda: False)  # type: ignore[misc]
+            node.open(ToyFacts(node.directory))
+            await node.wait_until_recorded()
         for sender, recipient in permutations(nodes, 2):
             if recipient.observe(sender.report()) is None:
                 recipient.on_link_up(sender.report())
         for node in nodes:
-            await node.stop()
+            await node.close()
 
 
 async def run_cluster(root: Path, position: int) -> list[Lifecycle]:
@@ -181,9 +208,7 @@ def test_decisions_are_safe_in_every_situation_of_three_nodes() -> None:
         for me in reports[:running_count]:
             known = [peer for peer in reports if peer is not me]
             running = known[: running_count - 1]
-            state, reason = decide(
-                me, known, running, may_bootstrap=True, find_missing_proof=needs_two_intact
-            )
+            state, reason, _ = decide(me, known, running, ToyFacts(Path()))
             if state is State.SERVING:
                 assert me.condition is Condition.INTACT
                 serving_clusters.add(me.cluster_id)

@@ -9,7 +9,6 @@ from collections import Counter
 from functools import partial
 from urllib.parse import urlsplit
 
-import aiohttp
 import pytest
 
 from nodekit.client.transport import dns
@@ -66,7 +65,7 @@ async def dial(host, port):
 
 async def fetch(host, port):
     async with (
-        aiohttp.ClientSession(connector=resolver.new_connector()) as session,
+        resolver.new_session() as session,
         session.get(f"http://{host}:{port}/read?key=a") as response,
     ):
         assert response.status == 200
