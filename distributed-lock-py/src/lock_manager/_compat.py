@@ -18,6 +18,15 @@ MOVED_MODULES = {
     "api.upgrade_gate": [],  # Its only class was internal, and has no successor.
     "api.watches": ["node.watches"],
     "command": ["cli.main"],
+    "node.directory": ["node.lifecycle.closed_directory"],
+    "node.disk_monitor": ["node.lifecycle.disk_monitor"],
+    "node.handshake": ["node.member_addresses"],
+    "node.log_monitor": ["node.lifecycle.open_directory"],
+    "node.repair": ["node.lifecycle.repair"],
+    "storage.commit_counter": ["storage.integrity.commit_counter"],
+    "storage.inspection": ["storage.integrity.inspection"],
+    "storage.salvage": ["storage.integrity.salvage"],
+    "storage.scan": ["storage.integrity.scan"],
 }
 
 alias_modules("lock_manager", MOVED_MODULES)

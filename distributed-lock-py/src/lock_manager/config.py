@@ -33,6 +33,7 @@ from lock_manager.vendor.nodekit.config.settings import (
     setting,
     yes_or_no,
 )
+from lock_manager.vendor.nodekit.system import remedies
 
 
 def _parse_join(text: str) -> bool | tuple[Address, ...]:
@@ -222,6 +223,13 @@ class Config(settings.NodeConfig):
     def has_one_port(self) -> bool:
         """Whether clients and peers connect to the same socket."""
         return self.raft_addr == self.http_addr
+
+    def admin_command(self, *arguments: str) -> str:
+        """Return a command that sends an admin request to this node, for use in a remedy."""
+        url = f"{self.scheme}://{self.public_http_addr}"
+        trust = ("--ca", self.tls.ca or self.tls.cert) if self.tls else ()
+        token_hint = " with an admin token in LOCK_MANAGER_TOKEN" if self.tokens_file else ""
+        return remedies.command(*arguments, "--url", url, *trust) + token_hint
 
     @property
     def join_addrs(self) -> tuple[Address, ...]:

@@ -21,13 +21,13 @@ from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import address_warnings
 from lock_manager.node.admission import request_position
-from lock_manager.node.lifecycle.directory import NodeDirectory
+from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.node.reporting import RETAINED_EVENTS
 from lock_manager.storage import Store, StoreError, startup
 from lock_manager.storage.loading import startup_errors
 from lock_manager.transport.joining import JOIN_PATH, JoinListener
-from lock_manager.transport.peers import LINK_PATH, PeerTransport
+from lock_manager.transport.peers import LINK_PATH
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
@@ -47,7 +47,7 @@ from lock_manager.vendor.nodekit.observability.common_metrics import CommonMetri
 from lock_manager.vendor.nodekit.observability.health_log import HealthLog
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
-from lock_manager.vendor.nodekit.system import process, systemd
+from lock_manager.vendor.nodekit.system import process, remedies, systemd
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ class _Server:
         self._tokens = tokens
         # Without a cluster secret, a client could pose as a peer and thereby bypass the tokens.
         self._trusts_peers = config.cluster_secret is not None or tokens is None
-        self._directory = NodeDirectory(config)
+        self._directory = ClosedDirectory(config)
         self._lifecycle = self._directory.lifecycle
         self._stop_event = process.create_stop_event()
         self._clients = HttpServer(NAME, process.raise_descriptor_limit())
@@ -140,13 +140,35 @@ class _Server:
         )
 
     async def run(self) -> int:
-        """Run a node on each store that the gate allows, and return the exit status."""
-        exit_code = None
+        """Start the node, serve until it stops, and return the exit status.
+
+        The steps repeat if the open store turns out to be outdated or another cluster's.
+        """
+        directory, lifecycle, exit_code = self._directory, self._lifecycle, None
         try:
-            has_position = await self._obtain_position()
-            while has_position and exit_code is None and await self._wait_at_gate():
-                await self._obtain_position()  # The gate has received the peers' reports.
-                exit_code = await self._run_node(self._directory.open_store())
+            with remedies.offering(lifecycle.fresh_start):
+                # 1. Find the node's position, and join the cluster if that is the only way.
+                has_position = await self._obtain_position()
+                # 2. Inspect the directory, and wait until the peers' reports allow its use.
+                while has_position and exit_code is None and await self._wait_at_gate():
+                    await self._obtain_position()  # The reports may have corrected it.
+                    # 3. Set damaged files aside, and open the store.
+                    store = directory.open_store()
+                    metrics, events = Metrics(), EventHub(RETAINED_EVENTS)
+                    node = LockNode(
+                        self._config,
+                        directory,
+                        store,
+                        metrics,
+                        events,
+                        self._client_ssl,
+                        self._tokens,
+                    )
+                    # 4. Take the directory's facts from the node, and take part in Raft.
+                    lifecycle.open(node.data_directory)
+                    node.start()
+                    # 5. Serve peers and clients. Afterward, close the lifecycle and the store.
+                    exit_code = await self._serve_node(node, store, metrics, events)
         except (StoreError, ConfigError) as error:
             await self._stop_listening()
             raise ConfigError(str(error)) from error
@@ -162,8 +184,7 @@ class _Server:
             or self._config.position
             or await self._join()
         )
-        self._config = self._config.at_position(position)
-        self._directory.assign_position(position)
+        self._config = self._directory.assign_position(position)
         return position != 0
 
     async def _join(self) -> int:
@@ -245,23 +266,11 @@ class _Server:
         if not self._clients.is_stopping:
             await asyncio.gather(self._clients.stop(1.0), self._peers.stop(1.0))
 
-    async def _run_node(self, store: Store) -> int | None:
-        """Run a node until it stops. Return the exit status, or `None` to return to the gate."""
-        config, metrics, events = self._config, Metrics(), EventHub(RETAINED_EVENTS)
-        node = LockNode(config, self._directory, store, metrics, events)
-        links = PeerTransport(
-            node.hello,
-            admit=node.admit,
-            on_messages=node.on_messages,
-            on_link_broken=node.on_link_broken,
-            on_peers_unreachable=node.on_peers_unreachable,
-            on_peer_rejected=node.on_peer_rejected,
-            secret=config.cluster_secret,
-            client_ssl=self._client_ssl,
-            slow_motion=config.classroom,
-            tokens=self._tokens,
-            lifecycle=self._lifecycle,
-        )
+    async def _serve_node(
+        self, node: LockNode, store: Store, metrics: Metrics, events: EventHub
+    ) -> int | None:
+        """Serve until the node stops. Return the exit status, or `None` to return to the gate."""
+        config, links = self._config, node.links
         proxy, forwarder = (
             PeerProxy(node.monitor.peer_urls, self._client_ssl),
             Forwarder(self._client_ssl),
@@ -269,8 +278,7 @@ class _Server:
         joins = JoinListener(config, partial(node.admission.admit, may_add=self._trusts_peers))
         peer_routes = self._serve_peers({LINK_PATH: links.accept, JOIN_PATH: joins.accept})
         self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder, peer_routes))
-        node.start(links)
-        await self._lifecycle.start(lambda: store.position, store.has_moved)
+        await self._lifecycle.wait_until_recorded()
         await self._clients.listen(self._http_socket, self._server_ssl)
         process.tune_garbage_collector()
         self._log_addresses()
@@ -291,7 +299,7 @@ class _Server:
                 await links.stop()
                 if exit_code is not None:
                     await self._stop_listening()
-                await self._lifecycle.stop()
+                await self._lifecycle.close()
                 if not exit_code:
                     await store.close()
         except TimeoutError:

@@ -124,7 +124,7 @@ class LockAdapter(Adapter):
     async def apply_remedies(self) -> None:
         """Write the `identity.json` that a node without known peers has printed."""
         for machine in self.machines:
-            instruction = rf"{machine.name}-\d+.identity.json with a file that contains (.*)"
+            instruction = rf"{machine.name}-\d+.identity.json with a file that contains ({{.*}})"
             refusal = "".join(self.cluster.refusals[-1:])
             if machine.process is None and (match := re.search(instruction, refusal)):
                 (machine.directory / "identity.json").write_text(match[1], "utf-8")

@@ -128,14 +128,14 @@ def restore_in_progress_error() -> ApiError:
     return ApiError(503, "Restore in progress", headers={"Retry-After": "1"}, definite=True)
 
 
-def awaiting_restore_error() -> ApiError:
+def awaiting_restore_error(raise_tokens_command: str) -> ApiError:
     """Build the 503 error for a request to an empty cluster that runs with `--await_restore`."""
     return ApiError(
         503,
         "Waiting for restore",
         headers={"Retry-After": "1"},
         definite=True,
-        detail="Run `lock-manager restore`, or `lock-manager raise-tokens` if there is no backup.",
+        detail=f"Restore a backup, or run {raise_tokens_command} if there is none.",
     )
 
 

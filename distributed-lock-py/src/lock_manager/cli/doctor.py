@@ -11,7 +11,7 @@ from lock_manager.api.backup import choose_token_floor
 from lock_manager.cli.program import main
 from lock_manager.storage import StoreError, directory
 from lock_manager.storage.identity import SERVICE
-from lock_manager.storage.integrity.inspection import REMOVED, REMOVED_REMEDY, inspect_store
+from lock_manager.storage.integrity.inspection import REMOVED_REMEDY, inspect_store
 from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
 from lock_manager.storage.loading import startup_errors
 from lock_manager.vendor.nodekit.cli import commands
@@ -26,7 +26,7 @@ from lock_manager.vendor.nodekit.lifecycle.facts import Condition
 
 _NOTHING_LEFT = (
     "No usable log is left. Put the files back, or start the node beside an intact majority. "
-    "Otherwise, run `lock-manager recover` on an intact node, or restore a backup."
+    "Otherwise, follow the advice of an intact node, or restore a backup."
 )
 
 
@@ -52,8 +52,8 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
 def _examine(path: Path) -> Findings:
     if directory.has_staged_store(path):
         raise ConfigError(f"{path} has a store that is being moved into place: start the node once")
-    inspection, member, *_ = inspect_store(path, reads_copy=True)
-    if inspection.problem == REMOVED:
+    inspection, member, *_, is_removed = inspect_store(path, reads_copy=True)
+    if is_removed:
         return Findings(inspection, member, next_step=f"{REMOVED_REMEDY}.")
     if inspection.condition is not Condition.DAMAGED:
         return Findings(inspection, member)
@@ -74,5 +74,5 @@ def _salvage(path: Path) -> str:
         old_files = apply_salvage(path, salvage, token_floor)
     return (
         f"The old files are in {old_files}. Start all nodes. Fencing tokens continue above "
-        f"{token_floor}. Check the holders with `lock-manager locks`."
+        f"{token_floor}. Check the holders of the locks."
     )

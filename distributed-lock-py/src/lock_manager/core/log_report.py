@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from enum import Enum
 
 import msgspec
 
-LACKS_ENTRIES = "it lacks entries that it acknowledged"
+
+class Rollback(Enum):
+    """The reasons why a leader cannot use a member's store, with their descriptions."""
+
+    EARLIER_LOG = "it contains a log from before this node was added"
+    OTHER_STORE = "the leader expects the directory {expected}"
+    LACKS_ENTRIES = "it lacks entries that it acknowledged"
 
 
 class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -39,7 +46,7 @@ class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def find_rollback(
         self, member: str, store_id: str, term: int, *, is_of_this_cluster: bool
-    ) -> str | None:
+    ) -> Rollback | None:
         """Return why this leader cannot use a member's nonempty store, if that is so.
 
         Args:
@@ -50,12 +57,12 @@ class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """
         expected = self.stores.get(member)
         if expected == "" and not is_of_this_cluster:
-            return "it contains a log from before this node was added"
+            return Rollback.EARLIER_LOG
         if not expected or self.term < term:
             return None
         if expected != store_id:
-            return f"the leader expects the directory {expected}"
-        return LACKS_ENTRIES if member in self.rolled_back else None
+            return Rollback.OTHER_STORE
+        return Rollback.LACKS_ENTRIES if member in self.rolled_back else None
 
 
 def may_link_after_salvage(

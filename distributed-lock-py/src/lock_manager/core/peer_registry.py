@@ -25,6 +25,7 @@ the configuration too.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from enum import StrEnum
 
 import msgspec
 
@@ -32,7 +33,13 @@ from lock_manager.core.locks.commands import RULES_VERSION, SESSION_RULES
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
-LOST_DISK = "its disk was lost"  # The rejected node looks for this text in the reason.
+
+
+class Rejection(StrEnum):
+    """The rejections to which the rejected node reacts. Each value is part of the peer protocol."""
+
+    LOST_DISK = "has a different store than before, so its disk was lost"
+    NOT_A_MEMBER = "is not a member of this cluster"
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -163,7 +170,7 @@ class PeerRegistry:
             return self._validate_while_catching_up(hello)
         expected = self.expected_identity(position)
         if expected is None:
-            return f"position {position} is not a member of this cluster"
+            return f"position {position} {Rejection.NOT_A_MEMBER}"
         for member in self._configuration.members:
             if member.node_id != position and self.name(member.node_id) == hello.node_id:
                 return f"node {hello.node_id!r} is at position {member.node_id}, not {position}"
@@ -179,7 +186,7 @@ class PeerRegistry:
                 if hello.is_catching_up
                 else "start a majority of the nodes, each with the directory that it used last"
             )
-            return f"{describe_lost_disk(hello.node_id)}: {remedy}"
+            return f"node {hello.node_id!r} {Rejection.LOST_DISK}: {remedy}"
         self._handshakes[position] = hello
         identity = PeerIdentity(position, hello.node_id, hello.store_id)
         if "" in (expected.node_id, expected.store_id):
@@ -311,11 +318,6 @@ class PeerRegistry:
     def _store_binding(self, peer: PeerIdentity) -> None:
         self._bindings[peer.position] = peer
         self._bind(peer)
-
-
-def describe_lost_disk(node_id: str) -> str:
-    """Return how the rejection of a node with an unexpected store begins, in every release."""
-    return f"node {node_id!r} has a different store than before, so {LOST_DISK}"
 
 
 def _addresses(member: Member) -> tuple[str, str]:

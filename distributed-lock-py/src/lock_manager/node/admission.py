@@ -24,10 +24,6 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 log = logging.getLogger(__name__)
 
 JOIN_RETRY_S = 0.5
-_NOT_AUTHORIZED = (
-    "the cluster has tokens but no cluster secret, so an admin must run `lock-manager members add "
-    "{0.node_id} --raft_addr={0.raft_addr} --http_addr={0.http_addr}`"
-)
 
 
 async def request_position(
@@ -53,7 +49,10 @@ async def request_position(
 class Admission:
     """A member's handling of join requests."""
 
-    def __init__(self, core: RaftCore, directory: MemberDirectory, admin: AdminOperations) -> None:
+    def __init__(
+        self, config: Config, core: RaftCore, directory: MemberDirectory, admin: AdminOperations
+    ) -> None:
+        self._config = config
         self._core = core
         self._directory = directory
         self._admin = admin
@@ -82,7 +81,11 @@ class Admission:
             return JoinResponse(reason="the leader has changed", leader_addr=leader_addr)
         member = directory.find(core.configuration, request.node_id)
         if member is None and not may_add:
-            return JoinResponse(reason=_NOT_AUTHORIZED.format(request))
+            addresses = f"--raft_addr={request.raft_addr}", f"--http_addr={request.http_addr}"
+            command = self._config.admin_command("members", "add", request.node_id, *addresses)
+            return JoinResponse(
+                reason=f"the cluster has tokens but no cluster secret, so run {command}"
+            )
         if member is not None and (addr := directory.raft_addr(member)) != request.raft_addr:
             return JoinResponse(
                 reason=f"the member at {addr} also has the ID {request.node_id}. Remove that "

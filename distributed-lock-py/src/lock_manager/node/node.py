@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -66,12 +67,11 @@ from lock_manager.node.admission import Admission
 from lock_manager.node.applied_state import AppliedState
 from lock_manager.node.compaction import LogCompactor
 from lock_manager.node.flush_scheduler import FlushScheduler
-from lock_manager.node.handshake import build_hello, member_from_hello
-from lock_manager.node.lifecycle.directory import NodeDirectory
+from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
-from lock_manager.node.lifecycle.log_monitor import LogMonitor
+from lock_manager.node.lifecycle.open_directory import OpenDirectory
 from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
-from lock_manager.node.member_addresses import MemberDirectory
+from lock_manager.node.member_addresses import MemberDirectory, build_hello, member_from_hello
 from lock_manager.node.pending import PendingRequest, ProposedBatch
 from lock_manager.node.reporting import Reporter
 from lock_manager.node.service import NodeService
@@ -79,6 +79,7 @@ from lock_manager.node.status import NodeMonitor, explain_no_leader, no_leader_r
 from lock_manager.node.timer_trace import TRACE_INTERVAL_S, TimerTrace
 from lock_manager.storage import Store, StoreFailedError
 from lock_manager.transport.peers import PeerTransport
+from lock_manager.vendor.nodekit.http.auth import Tokens
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.invariants import InvariantViolation
@@ -116,15 +117,19 @@ class LockNode:
     Attributes:
         service: The interface for the HTTP handlers, which holds the pending requests.
         monitor: The source of the node's status, metrics and readiness.
+        links: The connections to the peers.
+        data_directory: The facts for the lifecycle while this node runs.
     """
 
     def __init__(
         self,
         config: Config,
-        directory: NodeDirectory,
+        directory: ClosedDirectory,
         store: Store,
         metrics: Metrics,
         events: EventHub,
+        client_ssl: ssl.SSLContext | None = None,
+        tokens: Tokens | None = None,
     ) -> None:
         self._config = config
         self._store = store
@@ -133,9 +138,9 @@ class LockNode:
         self.halted: asyncio.Future[tuple[int | None, str]] = asyncio.Future()
         self._loop = asyncio.get_running_loop()
         lifecycle = self._lifecycle = directory.lifecycle
-        # A store that was set aside proves that a cluster has existed, even if all nodes are empty.
-        lifecycle.may_bootstrap = lifecycle.may_bootstrap and not store.replaces_damaged_store
-        may_bootstrap = lifecycle.may_bootstrap and lifecycle.not_ready_reason is None
+        if store.replaces_damaged_store:
+            directory.forbid_bootstrap()
+        may_bootstrap = directory.may_bootstrap() and lifecycle.reason is None
         self.hello = build_hello(config, store, may_bootstrap=may_bootstrap)
         members = tuple(Member(node_id=i + 1) for i in range(len(config.peers)))
         raft_config = RaftConfig(
@@ -188,13 +193,28 @@ class LockNode:
         self._transfer_task: asyncio.Task[None] | None = None
         self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
-        self._log_monitor = LogMonitor(
+        self.links = PeerTransport(
+            self.hello,
+            admit=self.admit,
+            on_messages=self.on_messages,
+            on_link_broken=self.on_link_broken,
+            on_peers_unreachable=self.on_peers_unreachable,
+            on_peer_rejected=self.on_peer_rejected,
+            secret=config.cluster_secret,
+            client_ssl=client_ssl,
+            slow_motion=config.classroom,
+            tokens=tokens,
+            lifecycle=lifecycle,
+        )
+        self.data_directory = OpenDirectory(
             directory,
             store,
             self._core,
             self.registry,
             self.hello,
             max_silence_ms=config.election_timeout_ms,
+            links=self.links,
+            repair=self._repair,
             on_unusable=partial(self.halt, code=None),
         )
         self._reporter = Reporter(config, metrics, events, self._directory)
@@ -204,7 +224,7 @@ class LockNode:
             self._now_ms,
             self._flushes.wake,
             lambda: explain_no_leader(self._core, self._directory, self.links, self._disk),
-            lambda: self.links.connected if self.links is not None else frozenset(),
+            lambda: self.links.connected,
             max_silence_ms=config.election_timeout_ms,
             last_token=lambda: self._state.machine.table.last_token,
             highest_known_token=self._highest_known_token,
@@ -216,7 +236,7 @@ class LockNode:
             admin=self.admin,
             disk=self._disk,
             snapshots=self._snapshots,
-            await_restore=config.await_restore,
+            config=config,
         )
         self._proposals = self.service.proposals
         self._batching = BatchGate(
@@ -233,20 +253,20 @@ class LockNode:
             repair=self._repair,
             lifecycle=lifecycle,
             directory=self._directory,
+            data_directory=self.data_directory,
+            links=self.links,
             metrics=metrics,
         )
-        self.admission = Admission(self._core, self._directory, self.admin)
+        self.admission = Admission(config, self._core, self._directory, self.admin)
         self.raft_observer = (
             RaftObserver(self._core, self._reporter.name, self._now_ms)
             if config.classroom
             else None
         )
         self._rate_limiter = RateLimitedLogger()
-        self.links: PeerTransport | None = None
 
-    def start(self, links: PeerTransport) -> None:
+    def start(self) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
-        self.links = self.monitor.links = links
         self._store.start(
             self._on_persisted, self._on_store_failed, self._disk.set_full, self._current_image
         )
@@ -290,9 +310,9 @@ class LockNode:
 
         The handshake may reveal the peer's address, so the connections are updated.
         """
-        self._log_monitor.update(self._repair.describe())
+        self._update_lifecycle()
         self.registry.required_rules = self._state.machine.required_rules
-        rejection = self._log_monitor.check_peer(hello.node_id)
+        rejection = self.data_directory.check_peer(hello.node_id)
         rejection = rejection or self.registry.validate(hello)
         self._update_connections()
         return rejection
@@ -304,7 +324,7 @@ class LockNode:
         old store still has a link, two processes claim the position, and nothing is changed.
         """
         position = hello.position
-        if self.links is None or self.links.has_link(position):
+        if self.links.has_link(position):
             return
         if self.registry.needs_repair(hello):
             was_voter = position in self._core.configuration.voters
@@ -318,11 +338,7 @@ class LockNode:
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         """Handle a batch of messages from the peer at `position`."""
         now_ms = self._now_ms()
-        if (
-            self._core.is_bootstrapping
-            and self.links is not None
-            and position not in self.links.connected
-        ):
+        if self._core.is_bootstrapping and position not in self.links.connected:
             # Ignore the status of a peer that this node cannot send to. The coordinator would
             # otherwise write a configuration with that peer's store ID and then be unable to finish
             # bootstrapping.
@@ -335,12 +351,12 @@ class LockNode:
 
     def on_peers_unreachable(self) -> None:
         """Log which peers are unreachable and why, at most once per minute."""
-        unreachable = self.links.unreachable if self.links is not None else {}
+        unreachable = self.links.failures
         if (
             unreachable
             and self._rate_limiter.filter(str(list(unreachable)), self._loop.time()) is not None
         ):
-            log.warning("%s", no_leader_reason(self._core, self._directory, unreachable))
+            log.warning("%s", no_leader_reason(self._core, self._directory, self.links))
 
     def on_link_broken(self, position: int) -> None:
         """Handle a broken connection to or from the peer at `position`."""
@@ -352,8 +368,13 @@ class LockNode:
             self._disk.update()  # The acknowledgment and the overdue timers depend on the latency.
         self._core.persisted(seq, self._now_ms())
         if self._lifecycle.condition is Condition.EMPTY:
-            self._log_monitor.update(self._repair.describe())
+            self._update_lifecycle()
         self._flush()
+
+    def _update_lifecycle(self) -> None:
+        # After a halt, a late handshake must not overwrite the next inspection of the directory.
+        if not self.halted.done():
+            self.data_directory.update()
 
     def _on_store_failed(self, error: StoreFailedError) -> None:
         self.halt(f"the store failed, so writes are no longer durable: {error}")
@@ -364,15 +385,15 @@ class LockNode:
 
     def _check_health(self) -> None:
         """Periodically react to the state of the disk, and follow the progress of a repair."""
-        if self.service.is_stopping or self.links is None:
+        if self.service.is_stopping:
             return
         self._loop.call_later(HEALTH_CHECK_INTERVAL_S, self._check_health)
         now_s = self._loop.time()
         if not self._core.is_bootstrapping:
             self.hello.initial_size = 0  # An empty node must accept this one whatever its --peers.
-        unreachable = self.links.unreachable
+        unreachable = self.links.failures
         self._repair.update(unreachable, now_s)
-        self._log_monitor.update(self._repair.describe())
+        self._update_lifecycle()
         self._disk.update()
         if (successor := self._disk.choose_successor(now_s)) is not None:
             self._start_transfer(successor, "of the disk")
@@ -424,7 +445,7 @@ class LockNode:
         they already arrive in batches. Clients are waiting for these flushes, so only a scheduled
         flush advances cluster time, starts reads and works through a backlog.
         """
-        if self.halted.done() or self.links is None:
+        if self.halted.done():
             return
         core = self._core
         deadline_s = perf_counter() + CATCH_UP_BUDGET_S
@@ -495,7 +516,7 @@ class LockNode:
     def _may_enable_rules(self) -> bool:
         """Return whether all members support the newest rules, unless this term enables them."""
         return self._enabled_term != self._core.term and all(
-            self.links is not None and self.links.supports_rules(peer.node_id, RULES_VERSION)
+            self.links.supports_rules(peer.node_id, RULES_VERSION)
             for peer in self._core.configuration.members
             if peer.node_id != self._config.position
         )
@@ -523,7 +544,7 @@ class LockNode:
         )
         self._last_stamp_ms = self._state.clock.now_ms
         self._proposals.put_back([PendingRequest(LeaderStarted(), None)])
-        token_floor = max(self.admin.token_floor, self._log_monitor.token_floor())
+        token_floor = max(self.admin.token_floor, self.data_directory.token_floor())
         if token_floor > self._state.machine.table.last_token:
             self._proposals.put_back([PendingRequest(RaiseTokens(token_floor), None)])
 
@@ -674,14 +695,12 @@ class LockNode:
     def _apply_configuration(self, configuration: Configuration) -> None:
         self.registry.update_configuration(configuration)
         self._update_connections()
-        if self.links is not None:
-            self._repair.update(self.links.unreachable, self._loop.time())
-            self._log_monitor.update(self._repair.describe())
-            self.links.revoke_links(self.registry.is_link_valid)
+        self._repair.update(self.links.failures, self._loop.time())
+        self._update_lifecycle()
+        self.links.revoke_links(self.registry.is_link_valid)
 
     def _update_connections(self) -> None:
-        if self.links is not None:
-            self.links.connect(self._directory.raft_addresses(self._core.configuration))
+        self.links.connect(self._directory.raft_addresses(self._core.configuration))
 
     def _record_members(self) -> None:
         """Record any new identity or address of a member in the configuration (guarantee 10)."""

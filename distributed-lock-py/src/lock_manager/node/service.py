@@ -7,6 +7,7 @@ import logging
 
 from lock_manager.api.responses import awaiting_restore_error, restore_in_progress_error
 from lock_manager.api.service import Listener
+from lock_manager.config import Config
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
     DATA_LOSS_COMMANDS,
@@ -56,7 +57,7 @@ class NodeService:
         admin: AdminOperations,
         disk: DiskMonitor,
         snapshots: SnapshotManager,
-        await_restore: bool,
+        config: Config,
     ) -> None:
         self._core = core
         self._state = state
@@ -64,7 +65,7 @@ class NodeService:
         self.admin = admin
         self._disk = disk
         self._snapshots = snapshots
-        self._await_restore = await_restore
+        self._config = config
         self._loop = asyncio.get_running_loop()
         self.proposals = Proposals()
         self.reads = PendingReads()
@@ -74,7 +75,7 @@ class NodeService:
     @property
     def awaits_restore(self) -> bool:
         """Whether clients are rejected because this cluster has no fencing tokens to continue."""
-        return self._await_restore and not self._state.machine.table.last_token
+        return self._config.await_restore and not self._state.machine.table.last_token
 
     def submit(self, command: Command, listener: Listener) -> PendingRequest:
         """Start committing a command. See `LockService.submit`."""
@@ -83,7 +84,7 @@ class NodeService:
         if self._disk.rejects_new_locks and isinstance(command, Acquire | Restore):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if self.awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
-            raise awaiting_restore_error()
+            raise awaiting_restore_error(self._config.admin_command("raise-tokens"))
         if self._state.machine.needs_sessions_enabled(command):
             self.proposals.submit(EnableSessions(), None)  # Repeating it has no effect.
         if isinstance(command, ForceRelease):
@@ -114,7 +115,7 @@ class NodeService:
         if self._state.machine.partial_backup_id:
             raise restore_in_progress_error()
         if self.awaits_restore and not allow_empty:
-            raise awaiting_restore_error()
+            raise awaiting_restore_error(self._config.admin_command("raise-tokens"))
         self._flushes.wake()
         return self.reads.add(self._loop)
 

@@ -17,6 +17,7 @@ from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import unlisted_member_warnings
 from lock_manager.node.applied_state import AppliedState
 from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
+from lock_manager.node.lifecycle.open_directory import OpenDirectory
 from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.service import NodeService
@@ -34,11 +35,7 @@ _STATE_NAMES: Mapping[Role, Literal["LEADER", "FOLLOWER", "CANDIDATE"]] = {
 
 
 class NodeMonitor:
-    """An observer of a node's parts, which implements nodekit's `MonitoredNode`.
-
-    Attributes:
-        links: The connections to the peers, or `None` until the node has started.
-    """
+    """An observer of a node's parts, which implements nodekit's `MonitoredNode`."""
 
     def __init__(
         self,
@@ -53,6 +50,8 @@ class NodeMonitor:
         repair: RepairProgress,
         lifecycle: Lifecycle,
         directory: MemberDirectory,
+        data_directory: OpenDirectory,
+        links: PeerTransport,
         metrics: Metrics,
     ) -> None:
         self._config = config
@@ -66,12 +65,13 @@ class NodeMonitor:
         self._lifecycle = lifecycle
         self._directory = directory
         self._metrics = metrics
-        self.links: PeerTransport | None = None
+        self._data_directory = data_directory
+        self._links = links
 
     def status(self) -> NodeStatus:
         """Return the body of `GET /status`."""
         leader_id, leader = self._directory.leader(self._core.configuration, self._core.leader_id)
-        connected = self.links.connected if self.links is not None else frozenset()
+        connected = self._links.connected
         return NodeStatus(
             state=_STATE_NAMES[self._core.role],
             term=self._core.term,
@@ -124,8 +124,7 @@ class NodeMonitor:
         )
         metrics.disk_scans = self._store.scan_count
         metrics.disk_damage_found = self._store.damage_count + self._store.replaces_damaged_store
-        if self.links is not None:
-            self.links.update_metrics(metrics)
+        self._links.update_metrics(metrics)
         return metrics
 
     def not_ready_reason(self) -> str | None:
@@ -140,14 +139,15 @@ class NodeMonitor:
             return "A backup is only partly restored"
         if self._core.leader_id is not None:
             return "Waiting for restore" if self._service.awaits_restore else None
-        reason = explain_no_leader(self._core, self._directory, self.links, self._disk)
+        reason = self._data_directory.describe_lost_majority() or explain_no_leader(
+            self._core, self._directory, self._links, self._disk
+        )
         return f"No leader: {reason}" if reason else "No leader"
 
     def warnings(self) -> list[str]:
         """Return the current problems that `/readyz` lists as warnings."""
-        peer_warnings = self.links.peer_warnings() if self.links is not None else []
         unlisted = unlisted_member_warnings(self._config, self._core.configuration)
-        return [*self._disk.warnings(), *peer_warnings, *unlisted]
+        return [*self._disk.warnings(), *self._links.peer_warnings(), *unlisted]
 
 
 def peer_status(
@@ -177,14 +177,12 @@ def peer_status(
     return rows
 
 
-def no_leader_reason(core: RaftCore, directory: MemberDirectory, missing: Mapping[int, str]) -> str:
-    """Return the likely reason why there is no leader, or an empty string.
-
-    `missing` maps the position of each unreachable peer to its address and connection error.
-    """
+def no_leader_reason(core: RaftCore, directory: MemberDirectory, links: PeerTransport) -> str:
+    """Return the likely reason why there is no leader, or an empty string."""
     unreachable = ", ".join(
-        f"{directory.name(position) or f'node {position}'} at {address}"
-        for position, address in missing.items()
+        f"{directory.name(position) or f'node {position}'} at {links.address(position)} "
+        f"({failure.text})"
+        for position, failure in links.failures.items()
     )
     if core.is_bootstrapping:
         reason = "a new cluster needs all of its nodes to bootstrap"
@@ -193,8 +191,8 @@ def no_leader_reason(core: RaftCore, directory: MemberDirectory, missing: Mappin
 
 
 def explain_no_leader(
-    core: RaftCore, directory: MemberDirectory, links: PeerTransport | None, disk: DiskMonitor
+    core: RaftCore, directory: MemberDirectory, links: PeerTransport, disk: DiskMonitor
 ) -> str:
     """Return the problem with the peers or the disk that prevents an election, if one is known."""
-    reason = no_leader_reason(core, directory, links.unreachable if links is not None else {})
+    reason = no_leader_reason(core, directory, links)
     return reason or ("this node's disk is full" if disk.is_full else "")

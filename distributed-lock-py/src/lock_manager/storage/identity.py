@@ -46,5 +46,6 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         """Return the error message for a directory that belongs to a node other than `owner`."""
         return (
             f"belongs to node {self.owner.node_id!r} at position {self.owner.position} of --peers, "
-            f"not to {owner.node_id!r} at position {owner.position}"
+            f"not to {owner.node_id!r} at position {owner.position}. Start the node with "
+            f"--id={self.owner.node_id}, or with another --data_dir"
         )

@@ -30,7 +30,9 @@ from lock_manager.storage.loading import (
     startup_errors,
     sync_wal,
 )
+from lock_manager.vendor.nodekit.config.errors import DirectoryError
 from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.system import remedies
 from lock_manager.vendor.nodekit.system.data_dir import DataDir, is_in_use, locked
 from lock_manager.vendor.nodekit.system.sqlite import require_sqlite
 
@@ -78,7 +80,7 @@ def open_database(path: Path, owner: Owner) -> tuple[Database, StoreContents]:
         sync_wal(path)
         has_state = contents.restored != RestoredState()
         if has_state and identity.owner.position != owner.position:
-            raise ConfigError(f"{path} {identity.mismatch_message(owner)}")
+            raise DirectoryError(f"{path} {identity.mismatch_message(owner)}")
         if identity.owner != owner:  # The node has moved, or its flags were corrected.
             identity = Identity(SERVICE, owner, identity.store_id, identity.moved or has_state)
             data_dir.claim(identity)
@@ -116,9 +118,8 @@ def remedy_without_peers(path: Path, owner: Owner) -> str:
     except StoreError:
         return (
             f"--peers lists no other node to copy the data from. Put the files back, or run "
-            f"`lock-manager doctor` to see what can be salvaged. Otherwise, move {path} away, "
-            "start the node with --await_restore, and run `lock-manager restore` or "
-            "`lock-manager raise-tokens`"
+            f"{remedies.command('doctor', '--data_dir', path)} to see what can be salvaged. "
+            f"Otherwise, move {path} away and start the node with --await_restore"
         )
     identity = msgspec.json.encode(Identity(SERVICE, owner, store_id)).decode()
     return (

@@ -38,6 +38,7 @@ from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL
 from lock_manager.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 from lock_manager.vendor.nodekit.lifecycle.set_aside import list_set_aside
 from lock_manager.vendor.nodekit.system import files
+from lock_manager.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -179,8 +180,8 @@ class Store:
         self._current_image = current_image
         self._check_disk()
         self._watch_files()
-        self._scan_task = self._loop.create_task(
-            self._scan.run(self._run_scan_pass, ScanInterruptedError)
+        self._scan_task = start_restarting(
+            "disk scan", lambda: self._scan.run(self._run_scan_pass, ScanInterruptedError)
         )
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._thread.start()

@@ -7,6 +7,7 @@ message. Both sides therefore prove that they have the cluster secret without se
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections.abc import Awaitable, Callable
 
@@ -15,6 +16,9 @@ import msgspec
 from lock_manager.config import Config
 from lock_manager.vendor.nodekit.peers.connections import Link, PeerLinks, UpgradeError
 from lock_manager.vendor.nodekit.peers.handshake import OUTDATED_PEER
+from lock_manager.vendor.nodekit.system.tasks import BackgroundTasks
+
+log = logging.getLogger(__name__)
 
 JOIN_PATH = "/raft/join"
 JOIN_TIMEOUT_S = 30.0  # The leader may have to commit several entries.
@@ -74,7 +78,7 @@ async def send_join_request(
         admit=lambda *_: None,
         on_batch=lambda _, messages: responses.put_nowait(messages[0]),
         on_down=lambda _: fail("connection lost"),
-        on_connect_failed=lambda _, reason: fail(reason),
+        on_connect_failed=lambda _, failure: fail(failure.text),
         secret=config.cluster_secret,
         client_ssl=client_ssl,
         diagnose=diagnose,
@@ -100,7 +104,7 @@ class JoinListener:
         self, config: Config, admit: Callable[[JoinRequest], Awaitable[JoinResponse]]
     ) -> None:
         self._admit = admit
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(lambda error: log.error("a join failed", exc_info=error))
         self._links: JoinLinks = PeerLinks(
             _SERVICE,
             _describe_node(config),
@@ -116,14 +120,11 @@ class JoinListener:
 
     async def stop(self) -> None:
         """Abandon the requests in flight, which their senders repeat."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel_all()
         await self._links.stop()
 
     def _on_request(self, link: JoinLink) -> None:
-        task = asyncio.create_task(self._respond(link))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._respond(link))
 
     async def _respond(self, link: JoinLink) -> None:
         link.send(await self._admit(link.hello))

@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 from aiohttp import web
 
-from lock_manager.core.peer_registry import Hello
+from lock_manager.core.peer_registry import Hello, Rejection
 from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.config.cluster_secret import ClusterSecret
@@ -25,6 +25,7 @@ from lock_manager.vendor.nodekit.http.auth import Tokens, access_digests
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLinks
+from lock_manager.vendor.nodekit.peers.handshake import LinkFailure
 
 log = logging.getLogger(__name__)
 
@@ -75,9 +76,7 @@ class PeerTransport:
         self._on_messages = on_messages
         self._on_link_broken = on_link_broken
         self._on_peers_unreachable = on_peers_unreachable
-        self._admit = admit
         self._on_peer_rejected = on_peer_rejected
-        self._last_handshake: tuple[Hello, str | None] | None = None  # With the result of `admit`.
         self._revoked_links: WeakSet[RaftLink] = WeakSet()
         self._secret = secret
         self._loop = asyncio.get_running_loop()
@@ -91,7 +90,8 @@ class PeerTransport:
             path=LINK_PATH,
             message_type=Message,
             key_of=lambda hello: hello.position,
-            admit=self._check_handshake,
+            admit=lambda hello, _: admit(hello),
+            rejections=Rejection,
             on_rejected=self._on_dial_rejected,
             on_batch=self._on_batch,
             on_down=self._on_down,
@@ -169,20 +169,23 @@ class PeerTransport:
         ) is not None and link.hello.rules >= rules
 
     @property
-    def unreachable(self) -> dict[int, str]:
-        """The address and connection error of each peer whose outgoing link is down."""
+    def failures(self) -> dict[int, LinkFailure]:
+        """The reason for each missing outgoing link to a member."""
         return {
-            position: f"{self._links.current_urls[position].partition('://')[2]} ({reason})"
-            for position, reason in sorted(self._links.missing.items())
+            position: failure
+            for position, failure in sorted(self._links.missing.items())
             if position not in self._removal_timers
         }
+
+    def address(self, position: int) -> str:
+        """Return the address at which a peer is connected or being dialed."""
+        return self._links.current_urls[position].partition("://")[2]
 
     def _check_unreachable(self) -> None:
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
         now_s = self._loop.time()
-        unreachable = self.unreachable
         self._unreachable_since_s = {
-            position: self._unreachable_since_s.get(position, now_s) for position in unreachable
+            position: self._unreachable_since_s.get(position, now_s) for position in self.failures
         }
         if any(
             now_s - since_s >= UNREACHABLE_REPORT_DELAY_S
@@ -213,18 +216,12 @@ class PeerTransport:
             raise ApiError(403, "Cluster secret required")  # The caller is not a peer.
         return await self._links.accept(request)
 
-    def _check_handshake(self, hello: Hello, _certificate: bytes | None) -> str | None:
-        rejection = self._admit(hello)
-        self._last_handshake = hello, rejection
-        return rejection
-
-    def _on_dial_rejected(self, position: int, reason: str) -> None:
-        """Handle a failed outgoing handshake. If `admit` rejected it, that was its last call."""
-        last_handshake, self._last_handshake = self._last_handshake, None
-        if last_handshake is not None:
-            hello, rejection = last_handshake
-            if (hello.position, rejection) == (position, reason):
-                self._on_peer_rejected(hello)
+    def _on_dial_rejected(self, position: int, failure: LinkFailure) -> None:
+        if (
+            isinstance(failure.rejected_hello, Hello)
+            and failure.rejected_hello.position == position
+        ):
+            self._on_peer_rejected(failure.rejected_hello)
 
     def _on_batch(self, link: RaftLink, messages: Sequence[Message]) -> None:
         """Pass on a peer's messages, or close the link if any has a wrong sender or recipient."""

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 from lock_manager.config import parse
-from lock_manager.node.lifecycle.directory import NodeDirectory
+from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, State
 
 
 async def test_leader_of_a_closed_store_does_not_justify_a_repair(tmp_path: Path) -> None:
     peers = "127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002"
     flags = ["--id=node1", "--addr=127.0.0.1:8000", f"--peers={peers}", f"--data_dir={tmp_path}"]
-    directory = NodeDirectory(parse(flags, {}))
+    directory = ClosedDirectory(parse(flags, {}))
     await directory.open_store().close()
-    directory.has_leader = True
+    following_a_leader = mock.Mock(members=tuple, position=int, find_missing_proof=lambda _: None)
+    directory.lifecycle.open(following_a_leader)
+    await directory.lifecycle.close()
     (tmp_path / "raft.sqlite3").write_bytes(b"damaged")
     lifecycle = directory.lifecycle
     lifecycle.load(directory.inspect())

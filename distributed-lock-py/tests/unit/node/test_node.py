@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 from unittest.mock import Mock
 
@@ -39,29 +38,13 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.metrics import Metrics
-from lock_manager.node.lifecycle.directory import NodeDirectory
+from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreFailedError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from testkit.cluster import until
 
 OWNER = Owner("node1", 1, "127.0.0.1:7000", "127.0.0.1:8000")
-
-
-class NoPeers:
-    """A stand-in for the peer transport of a node that has no peers."""
-
-    connected: frozenset[int] = frozenset()
-    unreachable: Mapping[int, str] = MappingProxyType({})
-
-    def send(self, messages: Any) -> None:
-        assert not list(messages)
-
-    def connect(self, addresses: Any) -> None:
-        assert not addresses
-
-    def revoke_links(self, is_valid: Any) -> None:
-        pass
 
 
 class SingleNode:
@@ -78,7 +61,7 @@ class SingleNode:
             **other_flags,
         }
         config = self.config = parse([f"--{name}={value}" for name, value in flags.items()], {})
-        directory = NodeDirectory(config)
+        directory = ClosedDirectory(config)
         directory.lifecycle.load(directory.inspect())
         self.store = directory.open_store()
         self.node = LockNode(config, directory, self.store, Metrics(), EventHub())
@@ -93,7 +76,7 @@ class SingleNode:
         self.node._apply = record_and_apply  # type: ignore[method-assign]
 
     def start(self) -> None:
-        self.node.start(NoPeers())  # type: ignore[arg-type]
+        self.node.start()
 
     async def wait_until_ready(self) -> None:
         await until(lambda: self.node.monitor.not_ready_reason() is None)

@@ -17,7 +17,7 @@ import pytest
 
 from lock_manager.config import parse
 from lock_manager.core.raft import HardState, Persist, RestoredState, Snapshot
-from lock_manager.node.lifecycle.directory import NodeDirectory
+from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.storage import CorruptStoreError, Store, StoreError, loading
 from lock_manager.storage import store as store_module
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -39,7 +39,7 @@ def reopen(path: Path, *, has_peers: bool = False) -> Store:
     if has_peers:
         flags = [f"--{name}={OWNER.raft_addr}" for name in ("raft_addr", "peers")]
         flags += [f"--{name}={OWNER.http_addr}" for name in ("http_addr", "peer_http_addrs")]
-        directory = NodeDirectory(
+        directory = ClosedDirectory(
             parse([*flags, f"--id={OWNER.node_id}", f"--data_dir={path}"], {})
         )
         directory.lifecycle.load(directory.inspect())

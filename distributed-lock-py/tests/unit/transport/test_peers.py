@@ -17,6 +17,7 @@ from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
+from lock_manager.vendor.nodekit.peers.handshake import Cause, LinkFailure
 from testkit.cluster import waiting
 
 
@@ -36,7 +37,7 @@ class Endpoint:
     def __init__(self, position: int) -> None:
         self.received: list[Message] = []
         self.broken_links: list[int] = []
-        self.unreachable_reports: list[dict[int, str]] = []
+        self.unreachable_reports: list[dict[int, LinkFailure]] = []
         self.peers = PeerTransport(
             Hello(
                 protocol=PROTOCOL_VERSION,
@@ -47,7 +48,7 @@ class Endpoint:
             admit=lambda hello: None,
             on_messages=lambda position, messages: self.received.extend(messages),
             on_link_broken=self.broken_links.append,
-            on_peers_unreachable=lambda: self.unreachable_reports.append(self.peers.unreachable),
+            on_peers_unreachable=lambda: self.unreachable_reports.append(self.peers.failures),
         )
         self.address = ""
 
@@ -92,7 +93,7 @@ async def test_link_to_removed_peer_closes_after_grace_period(
         node1.peers.send([append_entries(1, 2)])
         await until(lambda: node2.received)
         await until(lambda: not node1.peers.connected)
-        assert node1.peers.unreachable == {}
+        assert node1.peers.failures == {}
 
 
 async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,7 +103,13 @@ async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     async with node1.serving():
         node1.peers.connect({2: ("127.0.0.1:1",)})
         # A report may precede the result of the first connection attempt.
-        await until(lambda: {2: "127.0.0.1:1 (connection refused)"} in node1.unreachable_reports)
+        await until(
+            lambda: (
+                {2: LinkFailure(Cause.NOT_RUNNING, "connection refused")}
+                in node1.unreachable_reports
+            )
+        )
+        assert node1.peers.address(2) == "127.0.0.1:1"
 
 
 async def test_revoked_link_is_closed_and_its_late_messages_are_ignored() -> None:

@@ -9,18 +9,19 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 
-from lock_manager.core.peer_registry import LOST_DISK, Hello, describe_lost_disk
+from lock_manager.core.peer_registry import Hello, Rejection
 from lock_manager.core.raft import AppendEntries, InstallSnapshot, Message
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerState
+from lock_manager.vendor.nodekit.peers.handshake import LinkFailure
 
 log = logging.getLogger("lock_manager.node.repair")
 
 LOG_INTERVAL_S = 5.0
 HANDOVER_INTERVAL_S = 60.0  # The minimum time between two handovers for a rejecting member.
 _WAITING = (
-    "the leader has not added it again yet. If the node has a new address, remove the node and "
-    "add it again"
+    "The node has lost its data, and the leader has not added it again yet. If the node has a new "
+    "address, remove the node and add it again"
 )
 _NO_SPACE = (
     ". This node's disk is full. If the repair does not finish, move damaged-N/ to another disk or "
@@ -68,7 +69,7 @@ class RepairProgress:
                 if message.entries:
                     self._snapshot_percent = None
 
-    def update(self, unreachable: Mapping[int, str], now_s: float) -> None:
+    def update(self, unreachable: Mapping[int, LinkFailure], now_s: float) -> None:
         """Advance the phase and log the progress. `unreachable` has the peers' link errors."""
         core = self._core
         if self.phase is RepairPhase.NONE and self._has_lost_data(unreachable):
@@ -85,26 +86,26 @@ class RepairProgress:
             self._had_leader = has_leader
             log.warning("%s", self.describe())
 
-    def _has_lost_data(self, unreachable: Mapping[int, str]) -> bool:
+    def _has_lost_data(self, unreachable: Mapping[int, LinkFailure]) -> bool:
         """Return whether the log or a peer shows that this position had another store."""
         if self._core.is_voter:
             return False
         member = self._core.configuration.get(self._hello.position)
         if member is not None and member.store_id not in ("", self._hello.store_id):
             return True
-        # The same text appears if this node rejects a peer, which only a voter does.
-        return any(LOST_DISK in reason for reason in unreachable.values())
+        return _is_store_rejected(unreachable)
 
-    def choose_successor(self, unreachable: Mapping[int, str], now_s: float) -> int | None:
+    def choose_successor(self, unreachable: Mapping[int, LinkFailure], now_s: float) -> int | None:
         """Return the voter to which this leader should hand over because a member rejects it.
 
         Until the cluster has an ID, a member that has missed this node's repair still expects the
         old store. It can learn of the new store only from another leader.
         """
-        if not self._core.is_leader or now_s < self._next_handover_s:
-            return None
-        rejection = describe_lost_disk(self._hello.node_id)
-        if not any(rejection in reason for reason in unreachable.values()):
+        if (
+            not self._core.is_leader
+            or now_s < self._next_handover_s
+            or not _is_store_rejected(unreachable)
+        ):
             return None
         successors = [
             peer.node_id
@@ -121,13 +122,20 @@ class RepairProgress:
         """Return the progress of the repair, or `None` if none is active."""
         if self.phase is not RepairPhase.ACTIVE:
             return None
+        remedy = _NO_SPACE if self._is_disk_full() else ""
         if self._core.leader_id is None:
-            step = _WAITING
-        elif self._snapshot_percent is not None:
+            return _WAITING + remedy
+        if self._snapshot_percent is not None:
             step = f"copying the leader's snapshot, {self._snapshot_percent}% done"
         else:
             last_index = self._core.last_index
             total = max(last_index, self._leader_commit_index)
             step = f"copying the leader's log, entry {last_index} of {total}"
-        remedy = _NO_SPACE if self._is_disk_full() else ""
         return f"The node has lost its data and is being repaired: {step}{remedy}"
+
+
+def _is_store_rejected(unreachable: Mapping[int, LinkFailure]) -> bool:
+    """Return whether a peer expects this node to have another store."""
+    return any(
+        each.is_from_peer and each.cause is Rejection.LOST_DISK for each in unreachable.values()
+    )

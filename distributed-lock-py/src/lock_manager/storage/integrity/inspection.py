@@ -13,7 +13,7 @@ from lock_manager.storage.errors import BusyStoreError, CorruptStoreError
 from lock_manager.storage.identity import Identity, Owner
 from lock_manager.storage.integrity.commit_counter import read_commit_count
 from lock_manager.storage.loading import load_store, startup_errors
-from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.config.errors import DirectoryError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from lock_manager.vendor.nodekit.system.data_dir import DamagedIdentityError, stored_identity
 
@@ -29,6 +29,7 @@ class StoreInspection(NamedTuple):
     term: int = 0
     configuration: Configuration = Configuration()
     has_stray_wal: bool = False  # The store is intact only once its WAL has been set aside.
+    is_removed: bool = False  # Whether the log contains this node's removal from the cluster.
 
 
 def inspect_store(path: Path, *, reads_copy: bool = False) -> StoreInspection:
@@ -69,10 +70,12 @@ def _inspect(path: Path, *, reads_copy: bool, omits_wal: bool = False) -> StoreI
         condition = Condition.INTACT
     else:
         condition = Condition.INCOMPLETE
-    problem = REMOVED if history.has_removed(identity.owner.position, identity.store_id) else ""
-    inspection = Inspection(condition, contents.state.commits, problem, contents.store_id)
+    is_removed = history.has_removed(identity.owner.position, identity.store_id)
+    inspection = Inspection(
+        condition, contents.state.commits, REMOVED if is_removed else "", contents.store_id
+    )
     return StoreInspection(
-        inspection, member, contents.restored.hard_state.term, configuration, omits_wal
+        inspection, member, contents.restored.hard_state.term, configuration, omits_wal, is_removed
     )
 
 
@@ -94,13 +97,13 @@ def read_identity(path: Path) -> Identity | None:
 
 
 def check_owner(path: Path, owner: Owner) -> None:
-    """Raise `ConfigError` if the directory is known to belong to another node."""
+    """Raise `DirectoryError` if the directory is known to belong to another node."""
     try:
         identity = read_identity(path)
     except CorruptStoreError:
         return  # The inspection reports it.
     if identity is not None and (reason := identity.check_owner(owner)):
-        raise ConfigError(f"{path} {reason}")
+        raise DirectoryError(f"{path} {reason}")
 
 
 def last_configuration(restored: RestoredState) -> Configuration:
