@@ -102,9 +102,11 @@ class Program(click.Group):
         self.cluster = cluster
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run a subcommand. If the user has typed the installed name, remedies use that name."""
-        if Path(sys.argv[0]).stem == self.name:
-            remedies.launcher = (sys.argv[0],)
+        """Record the name under which the user has started the program, and run a subcommand."""
+        is_installed = Path(sys.argv[0]).stem == self.name
+        remedies.launcher = remedies.launcher or (
+            (sys.argv[0],) if is_installed else (sys.executable, "-m", self.cluster.package)
+        )
         return super().invoke(ctx)
 
 

@@ -44,6 +44,10 @@ class DamagedIdentityError(DirectoryError):
     """`identity.json` is corrupt or unreadable. Each service adds its own remedy."""
 
 
+class DirectoryInUseError(ConfigError):
+    """Another process has locked the directory."""
+
+
 class DataDir(Generic[IdentityT]):
     """An open, locked data directory.
 
@@ -93,7 +97,7 @@ class DataDir(Generic[IdentityT]):
             lock_file = (path / "lock").open("ab")
             try:
                 if not files.try_lock(lock_file):
-                    raise ConfigError(f"{path} is in use by another process")
+                    raise DirectoryInUseError(f"{path} is in use by another process")
                 # Read the identity again, now that no other process can change it.
                 return cls(path, lock_file, load_identity())
             except BaseException:
@@ -158,7 +162,7 @@ def locked(path: Path) -> Iterator[None]:
     """Lock a directory without reading its `identity.json`, which may be damaged."""
     with (path / "lock").open("ab") as lock_file:
         if not files.try_lock(lock_file):
-            raise ConfigError(f"{path} is in use by another process")
+            raise DirectoryInUseError(f"{path} is in use by another process")
         yield
 
 

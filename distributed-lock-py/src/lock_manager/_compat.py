@@ -20,6 +20,7 @@ MOVED_MODULES = {
     "command": ["cli.main"],
     "node.directory": ["node.lifecycle.closed_directory"],
     "node.disk_monitor": ["node.lifecycle.disk_monitor"],
+    "node.early_snapshots": ["node.compaction"],
     "node.handshake": ["node.member_addresses"],
     "node.log_monitor": ["node.lifecycle.open_directory"],
     "node.repair": ["node.lifecycle.repair"],

@@ -11,7 +11,7 @@ from itertools import product
 import pytest
 
 from lock_manager.core.locks import dedup
-from lock_manager.node import early_snapshots
+from lock_manager.node import compaction
 from lock_manager.storage import disk_reserve, store
 from lock_support.disk_faults import (
     Ledger,
@@ -132,7 +132,7 @@ async def test_full_leader_hands_over_to_the_only_node_with_space(service):
 async def test_releases_free_disks_that_the_service_has_filled(service, monkeypatch, releases_most):
     cluster = service.cluster
     if releases_most:  # The snapshots then count as so large that the usual pause is too long.
-        monkeypatch.setattr(early_snapshots, "SECONDS_PER_BYTE", 1.0)
+        monkeypatch.setattr(compaction, "SECONDS_PER_BYTE", 1.0)
     # The simulation restores this. `monkeypatch` would later put the simulation's value back.
     disk_reserve.LOW_SPACE_BYTES = 32 << 20
     monkeypatch.setattr(dedup, "RETAIN_MS", 6_000)  # The cached responses take as much space.

@@ -12,7 +12,7 @@ import pytest
 from lock_manager.client import LockClient, LockHeld
 from lock_manager.client.cluster import Cluster
 from lock_manager.core.locks import dedup
-from lock_manager.node import early_snapshots
+from lock_manager.node import compaction
 from lock_support.simulated_service import SimulatedService, simulate_service
 
 pytestmark = pytest.mark.sim
@@ -103,5 +103,5 @@ def test_large_log_is_compacted_before_it_has_many_entries(
         for node in service.cluster.nodes.values():
             assert node._metrics.snapshots == 2  # The 50 entries take about 16,000 bytes.
 
-    monkeypatch.setattr(early_snapshots, "MIN_LARGE_LOG_BYTES", 6_500)
+    monkeypatch.setattr(compaction, "MIN_LARGE_LOG_BYTES", 6_500)
     simulate_service(tmp_path, Random(1), main)

@@ -6,7 +6,7 @@ Read the modules in this order:
    `flush_scheduler` decides when.
 2. `service` is the interface for the HTTP handlers. It holds the `pending` requests, the `reads`
    and the `watches`.
-3. `compaction` and `early_snapshots` limit the size of the log.
+3. `compaction` limits the size of the log.
 4. `admin` and `admission` change the members. `member_addresses` and `address_check` deal with
    their addresses.
 5. `lifecycle` decides whether the node may use its data directory.

@@ -594,7 +594,7 @@ class LockNode:
         if entry.kind is not EntryKind.COMMAND:
             self._state.machine.applied_index = entry.index
             return
-        self._compactor.pacer.log_bytes += len(entry.payload)
+        self._compactor.log_bytes += len(entry.payload)
         batch = proposed.batch if proposed is not None else decode_batch(entry.payload)
         outcomes = self._state.machine.apply(entry.index, batch)
         follow_up: list[Command] = []
