@@ -192,7 +192,7 @@ async def test_handshake_failure_is_logged_on_both_sides(
     one, two = Peer("one"), Peer("two", **peer_options)  # type: ignore[arg-type]
     async with pair(one, two):
         await wait_until(lambda: len(one.rejections) > 3)
-        assert reason in one.links.missing["two"]
+        assert reason in one.links.missing["two"].text
         assert not one.up
         assert not two.up
     warnings = [

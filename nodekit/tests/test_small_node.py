@@ -67,7 +67,8 @@ def test_two_nodes_connect_and_stop_on_sigterm(tmp_path: Path) -> None:
         request_json(ports[1], "/status", expected=("received", ["halo"]))
         duplicate = start(tmp_path, ports[0])
         assert duplicate.communicate()[1] == (
-            f"main.py: error: --addr: 127.0.0.1:{ports[0]} is already in use\n"
+            f"main.py: error: --addr: 127.0.0.1:{ports[0]} is already in use. "
+            "Stop the node or the service that you started on this port, or choose another port\n"
         )
         assert duplicate.returncode == 2
     finally:

@@ -138,7 +138,7 @@ async def test_damaged_single_node_refuses_with_a_remedy(service, name, damage, 
             path.write_text(message.partition("a file that contains ")[2], "utf-8")
             machine.start()
         else:
-            assert "lock-manager restore" in message
+            assert "--await_restore" in message
             machine.erase()
             cluster.flags.append("--await_restore")
             machine.start()

@@ -113,8 +113,8 @@ async def test_coordinator_does_not_bootstrap_until_it_reaches_every_node(tmp_pa
         peer_http_addrs="127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002",
         election_timeout_ms="3600000",
     )
-    links = Mock(unreachable={})
-    coordinator.node.start(links)
+    links = coordinator.node.links = Mock(failures={})
+    coordinator.node.start()
     for connected, member_count in (({2}, 0), ({2, 3}, 3)):  # At first, node 3 is unreachable.
         links.connected = connected
         for peer in (2, 3):

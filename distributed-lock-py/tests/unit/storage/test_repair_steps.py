@@ -111,7 +111,7 @@ def test_interrupted_replacement_continues(tmp_path: Path, name: str) -> None:
 
 def test_directory_of_another_service_is_not_set_aside(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_bytes(b'{"service": "message_queue"}')
-    with pytest.raises(ConfigError, match=r"identity\.json"):
+    with pytest.raises(ConfigError, match="belongs to the service message_queue"):
         reopen(tmp_path, has_peers=True)
     assert [path.name for path in tmp_path.iterdir()] == ["identity.json"]
 

@@ -1,0 +1,52 @@
+"""Check that the modules of the regrouped directories still import under their released names."""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+import pytest
+
+from testkit.releases import released_file
+
+pytestmark = pytest.mark.full
+
+PACKAGES = (
+    "distributed-lock-py/src/lock_manager",
+    "queue-py/message_queue",
+    "cache-py/mesi_cache",
+    "secure-app-py/secure_store",
+)
+DIRECTORIES = ("api", "cli", "core", "node", "storage", "vendor/nodekit/client")
+# Internal modules that were deleted without a successor, mostly with the old peer protocols.
+DELETED = {
+    "lock_manager.node.upgrade_gate",
+    "mesi_cache.node.lifecycle.legacy_starts",
+    "message_queue.core.topic_versions",
+    "message_queue.node.deferred_matching",
+}
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_released_import_paths_work(package):
+    root, missing = released_file("0.5.0", package), set()
+    for directory in DIRECTORIES:
+        for file in (root / directory).rglob("[!_]*.py"):
+            name = ".".join(file.relative_to(root.parent).with_suffix("").parts)
+            try:
+                import_module(name)
+            except ModuleNotFoundError:
+                missing.add(name)
+    assert missing == {name for name in DELETED if name.startswith(root.name)}
+
+
+@pytest.mark.parametrize(
+    ("package", "name"),
+    [
+        ("lock_manager.vendor.nodekit.client.transport", "Transport"),
+        ("message_queue.node.routing", "Router"),
+        ("secure_store.storage.database", "Database"),
+        ("secure_store.storage.writer", "Writer"),
+    ],
+)
+def test_package_has_the_names_of_the_module_that_it_replaced(package, name):
+    assert getattr(import_module(package), name).__name__ == name
