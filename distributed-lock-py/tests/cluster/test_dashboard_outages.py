@@ -57,7 +57,7 @@ async def test_banner_follows_partition_and_loss_of_nodes(visitor: Visitor, tmp_
         shutil.rmtree(cluster.views[others[0]].data_dir)
         cluster.start(others[0])
         repaired_row = page.get_by_role("row", name=f"node{others[0] + 1}")
-        await expect(repaired_row).to_contain_text("is being repaired")
+        await expect(repaired_row).to_contain_text("has not added it again yet")
         cluster.start(others[1])
         await expect(banner).to_contain_text("Healthy")
         await page.close()

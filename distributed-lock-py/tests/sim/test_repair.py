@@ -129,7 +129,9 @@ async def test_lost_majority_waits_for_the_operator(service, lose_data):
     for machine in lost:
         lose_data(service, machine)
     await assert_unavailable(service)
-    assert "lock-manager recover" in (await readiness(service, lost[0]))[1]
+    assert "advice of an intact node" in (await readiness(service, lost[0]))[1]
+    names = " ".join(sorted(machine.name for machine in lost))
+    assert f"recover {names} --url" in (await readiness(service, survivor))[1]
     body = {"lost": [machine.name for machine in lost]}
     assert (await service.cluster.request(survivor, "/admin/recover", body))[0] == 200
     for machine in lost:
