@@ -175,24 +175,6 @@ class LockNode:
             max_silence_ms=config.election_timeout_ms,
             append_entry=self._propose_empty_batch,
         )
-        self._repair = RepairProgress(
-            self._core,
-            self.hello,
-            has_lost_data=store.replaces_damaged_store or directory.has_lost_data(),
-            is_disk_full=lambda: self._disk.is_full,
-        )
-        self._compactor = LogCompactor(
-            self._core,
-            self._state,
-            self._disk,
-            self._flushes,
-            metrics,
-            snapshot_entries=config.snapshot_entries,
-        )
-        self._snapshots = self._compactor.snapshots
-        self._transfer_task: asyncio.Task[None] | None = None
-        self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
-        self._directory = MemberDirectory(config, self.registry)
         self.links = PeerTransport(
             self.hello,
             admit=self.admit,
@@ -206,6 +188,25 @@ class LockNode:
             tokens=tokens,
             lifecycle=lifecycle,
         )
+        self._repair = RepairProgress(
+            self._core,
+            self.hello,
+            has_lost_data=store.replaces_damaged_store or directory.has_lost_data(),
+            is_disk_full=lambda: self._disk.is_full,
+            has_link=self.links.has_link,
+        )
+        self._compactor = LogCompactor(
+            self._core,
+            self._state,
+            self._disk,
+            self._flushes,
+            metrics,
+            snapshot_entries=config.snapshot_entries,
+        )
+        self._snapshots = self._compactor.snapshots
+        self._transfer_task: asyncio.Task[None] | None = None
+        self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
+        self._directory = MemberDirectory(config, self.registry)
         self.data_directory = OpenDirectory(
             directory,
             store,

@@ -155,7 +155,7 @@ class OpenDirectory(OpenDirectoryFacts):
 
     def repair_status(self) -> Enum:
         """Report copying only while a link to the leader is open."""
-        if self._core.leader_id is not None and self._links.has_link(self._core.leader_id):
+        if self._repair.is_copying:
             return Reason.COPYING
         return self._find_rejection()[0] or Reason.AWAITING_COPY
 

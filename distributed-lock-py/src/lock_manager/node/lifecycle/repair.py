@@ -23,6 +23,7 @@ _WAITING = (
     "The node has lost its data, and the leader has not added it again yet. If the node has a new "
     "address, remove the node and add it again"
 )
+_INTERRUPTED = "The node has lost its data, and cannot reach the leader to continue its repair"
 _NO_SPACE = (
     ". This node's disk is full. If the repair does not finish, move damaged-N/ to another disk or "
     "free other space. If that is not enough, release locks and then restart this node"
@@ -47,8 +48,10 @@ class RepairProgress:
         *,
         has_lost_data: bool,
         is_disk_full: Callable[[], bool],
+        has_link: Callable[[int], bool],
     ) -> None:
         self._is_disk_full = is_disk_full
+        self._has_link = has_link
         self._hello = hello
         self._core = core
         self.phase = RepairPhase.ACTIVE if has_lost_data else RepairPhase.NONE
@@ -57,6 +60,11 @@ class RepairProgress:
         self._next_log_s = 0.0
         self._next_handover_s = 0.0
         self._had_leader = False  # Whether the node had a leader at the time of the last log line.
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a leader is sending data. A learner keeps the `leader_id` of a stopped node."""
+        return self._core.leader_id is not None and self._has_link(self._core.leader_id)
 
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Note how much data the leader has."""
@@ -76,7 +84,7 @@ class RepairProgress:
             self.phase = RepairPhase.ACTIVE
         if self.phase is not RepairPhase.ACTIVE:
             return
-        has_leader = core.leader_id is not None
+        has_leader = self.is_copying
         if core.is_voter:
             self.phase = RepairPhase.COMPLETE
             log.warning("the repair is complete: this node has all data and votes again")
@@ -123,8 +131,8 @@ class RepairProgress:
         if self.phase is not RepairPhase.ACTIVE:
             return None
         remedy = _NO_SPACE if self._is_disk_full() else ""
-        if self._core.leader_id is None:
-            return _WAITING + remedy
+        if not self.is_copying:
+            return (_INTERRUPTED if self._core.leader_id else _WAITING) + remedy
         if self._snapshot_percent is not None:
             step = f"copying the leader's snapshot, {self._snapshot_percent}% done"
         else:
