@@ -16,7 +16,7 @@ from lock_support.simulated_service import SimulatedService, simulate_service
 from testkit.sim.machines import Machine
 
 STORE_FILES = ("raft.sqlite3", "raft.sqlite3-wal", "commits", "identity.json")
-DAMAGE_ERROR = "from its peers"
+DAMAGE_ERROR = "The store was moved"
 """A text in the error that a node logs when it sets its store aside at startup."""
 
 

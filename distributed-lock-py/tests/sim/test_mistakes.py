@@ -107,7 +107,7 @@ def damage_entry(machine: Machine, lock_name: str) -> None:
 @simulated()
 async def test_restored_snapshot_is_repaired(service, pause_s):
     ledger, (restored, other) = Ledger(service), followers(service)
-    service.cluster.expected_error = "from its peers"
+    service.cluster.expected_error = "The store was moved"
     copy = shutil.copytree(restored.directory, service.cluster.root / "copy")
     await ledger.acquire(5)
     await asyncio.sleep(pause_s)
@@ -121,7 +121,7 @@ async def test_restored_snapshot_is_repaired(service, pause_s):
 @simulated()
 async def test_snapshot_stays_outdated_after_the_leader_has_stepped_down(service):
     ledger, (restored, other) = Ledger(service), followers(service)
-    service.cluster.expected_error = "from its peers"
+    service.cluster.expected_error = "The store was moved"
     other.kill()
     copy = shutil.copytree(restored.directory, service.cluster.root / "copy")
     await ledger.acquire(5)
@@ -136,7 +136,7 @@ async def test_snapshot_stays_outdated_after_the_leader_has_stepped_down(service
 @simulated()
 async def test_forgotten_volumes_rejoin(service):
     ledger, volumes = Ledger(service), {}
-    service.cluster.expected_error = "from its peers"
+    service.cluster.expected_error = "The store was moved"
     for machine in followers(service):
         machine.kill()
         volumes[machine] = machine.directory
@@ -171,7 +171,7 @@ async def test_member_that_missed_two_repairs_completes_a_majority(service):
 async def test_log_of_an_unknown_cluster_is_set_aside(service, is_added):
     """A directory of 0.4.0 has no cluster ID, and that of a removed member accepts any leader."""
     cluster, removed = service.cluster, service.machines[2]
-    cluster.expected_error = "from its peers"
+    cluster.expected_error = "The store was moved"
     removal = {"action": "remove", "id": removed.name}
     await cluster.call("/acquire", {"lock_name": "lock-old", "client_id": "old"})
     await cluster.call("/admin/members", removal)
