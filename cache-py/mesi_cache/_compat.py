@@ -7,7 +7,7 @@ MOVED_MODULES = {
     "calls": ["validation", "errors"],
     "library": ["embedded"],
     "library.cache_node": ["embedded.cache_node"],
-    "node.tasks": ["storage.tasks"],
+    "node.tasks": ["vendor.nodekit.system.tasks"],
 }
 
 alias_modules("mesi_cache", MOVED_MODULES)

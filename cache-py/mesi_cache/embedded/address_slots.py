@@ -35,7 +35,7 @@ from mesi_cache.node.member import Member, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
-from mesi_cache.vendor.nodekit.peers.resolver import new_connector
+from mesi_cache.vendor.nodekit.peers.resolver import new_session
 
 log = logging.getLogger(__name__)
 
@@ -120,13 +120,11 @@ def _close_abandoned(opening: asyncio.Future[MemberResources]) -> None:
 async def _request_release(slot: Config) -> None:
     """Request `slot` from its current holder, which releases it only if it is a stand-in."""
     headers = slot.cluster_secret.headers() if slot.cluster_secret else {}
-    context = TlsContexts(slot.tls).client if slot.tls else True
+    context = TlsContexts(slot.tls).client if slot.tls else None
     try:
         async with (
-            aiohttp.ClientSession(
-                connector=new_connector(), timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)
-            ) as session,
-            session.post(slot.url + RELEASE_PATH, headers=headers, ssl=context) as response,
+            new_session(context, timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)) as session,
+            session.post(slot.url + RELEASE_PATH, headers=headers) as response,
         ):
             log.debug("%s responded to a release request with status %s", slot.url, response.status)
     except (aiohttp.ClientError, OSError, TimeoutError) as e:

@@ -173,7 +173,7 @@ class EmbeddedMember:
             if resources.memory is not None:
                 await member.start(asyncio.Event())
         except BaseException:
-            await resources.lifecycle.stop()
+            await resources.lifecycle.close()
             await asyncio.to_thread(close_resources, resources)
             raise
         if member.node is not None:

@@ -96,12 +96,11 @@ class ClusterView:
         metrics: Metrics,
         events: EventHub,
         members: Callable[[], MembersResponse],
-        peers: Callable[[], Peers],
+        peers: Peers,
         queries: Queries,
     ) -> None:
         self._id = node_id
         self._machine = machine
-        self._events = events
         self._members = members
         self._peers = peers
         self._queries = queries
@@ -116,11 +115,8 @@ class ClusterView:
         self._local_sampler = _LatencySampler(metrics)
         self._remote_sampler = _LatencySampler(metrics)
         queries.serve(LinesRequest, self._find_lines, MAX_RUNNING_SEARCHES)
-
-    def start(self) -> None:
-        """Register the periodic `lines` and `nodes` events."""
-        self._events.publish_periodically(REPORT_INTERVAL_S, "lines", self._build_lines_event)
-        self._events.publish_periodically(STATS_INTERVAL_S, "nodes", self._build_nodes_event)
+        events.publish_periodically(REPORT_INTERVAL_S, "lines", self._build_lines_event)
+        events.publish_periodically(STATS_INTERVAL_S, "nodes", self._build_nodes_event)
 
     # --- Local changes ---
 
@@ -167,7 +163,7 @@ class ClusterView:
 
     def _build_nodes_event(self) -> dict[str, object]:
         """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
-        peers = self._peers()
+        peers = self._peers
         for member in sorted(peers.connected):
             peers.send(member, Watch())
         for member in [member for member in self._peer_stats if member not in peers.connected]:
@@ -197,7 +193,7 @@ class ClusterView:
         self._select_buffers()
 
     def _send_reports(self) -> None:
-        loop, peers = asyncio.get_running_loop(), self._peers()
+        loop, peers = asyncio.get_running_loop(), self._peers
         for member in [watcher for watcher, until in self._watchers.items() if until < loop.time()]:
             del self._watchers[member]
         if not self._watchers:
@@ -237,7 +233,7 @@ class ClusterView:
     async def copies(self, search: str, after: str) -> CopiesResponse:
         """Return a page of cached keys in alphabetical order, with their copies on all nodes."""
         members, names = (
-            [self._machine.settings.me, *sorted(self._peers().connected)],
+            [self._machine.settings.me, *sorted(self._peers.connected)],
             self._machine.names,
         )
         request = LinesRequest(search, after, 0)

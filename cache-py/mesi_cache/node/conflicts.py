@@ -7,7 +7,6 @@ from math import inf
 from mesi_cache.clock import now_ms
 
 CONFLICT_TTL_MS = 2_000  # A conflict is cleared unless it is reported again.
-PEERS_MISMATCH = "Started with different --peers than"
 
 
 class Conflicts(dict[str, float]):
@@ -29,15 +28,16 @@ class Conflicts(dict[str, float]):
 
     def clear_reported(self) -> None:
         """Discard the conflicts of `report`."""
-        for reason in [reason for reason, seen_ms in self.items() if seen_ms != inf]:
-            del self[reason]
+        self._discard_until(now_ms())
 
     def describe(self) -> str | None:
-        """Discard the expired conflicts, and describe the others. Return None if there are none."""
+        """Discard the expired conflicts, and describe one of the others, if there is any."""
         if not self:
             return None
-        cutoff_ms = now_ms() - CONFLICT_TTL_MS
+        self._discard_until(now_ms() - CONFLICT_TTL_MS)
+        # A reported conflict comes first, because it can be the cause of the lasting one.
+        return min(self, key=lambda reason: (self[reason] == inf, reason), default=None)
+
+    def _discard_until(self, cutoff_ms: float) -> None:
         for reason in [reason for reason, seen_ms in self.items() if seen_ms <= cutoff_ms]:
             del self[reason]
-        # Merge the mismatches into one message that lists all of their URLs.
-        return ", ".join(sorted(self)).replace(f", {PEERS_MISMATCH}", ",") or None

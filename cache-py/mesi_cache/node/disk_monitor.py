@@ -18,8 +18,8 @@ from mesi_cache.node.driver import Driver
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.directory.disk_probe import DiskProbe
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.vendor.nodekit.lifecycle.disk.condition import DiskReport
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
@@ -81,18 +81,13 @@ class DiskMonitor:
     """The task that measures the disk, reports it to the peers, and withdraws the member."""
 
     def __init__(
-        self,
-        machine: Machine,
-        memory: MainMemory,
-        driver: Driver,
-        failover: Failover,
-        tasks: BackgroundTasks,
+        self, machine: Machine, memory: MainMemory, driver: Driver, failover: Failover
     ) -> None:
         self._machine = machine
         self._memory = memory
         self._driver = driver
         self._failover = failover
-        self._timer = SyncTimer(memory.probe, tasks)
+        self._timer = SyncTimer(memory.probe, driver.tasks)
         self._policy = DiskPolicy()
         self._status = DiskStatus()
         self._awaited_work: object = None  # What waited for the disk at the previous poll.

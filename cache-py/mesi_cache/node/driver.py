@@ -6,12 +6,15 @@ from collections.abc import Callable, Sequence
 from typing import Concatenate, ParamSpec, Protocol
 
 from mesi_cache.core.step import Step
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 P = ParamSpec("P")
 
 
 class Driver(Protocol):
     """The part of `StepExecutor` that the node's background activities depend on."""
+
+    tasks: BackgroundTasks  # If one of them raises, the node halts.
 
     def step(self) -> Step:
         """Create an empty step at the current time."""
@@ -32,9 +35,6 @@ class Driver(Protocol):
 
     def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
-
-    def halt(self) -> None:
-        """Stop the node after a fatal error."""
 
     def refuse_damaged_data(self) -> None:
         """Stop the node, because its files are damaged and no other member can replace them."""

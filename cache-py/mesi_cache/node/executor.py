@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
+from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import CLIENTS, Message
 from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
@@ -32,7 +33,7 @@ from mesi_cache.node.failover import Failover
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.node.watchers import LineWatchers
-from mesi_cache.storage.integrity.damage import describe_remedy
+from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
@@ -40,6 +41,7 @@ from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.peers.cluster_clock import PEER_TIMEOUT_S
+from mesi_cache.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -53,6 +55,7 @@ class StepExecutor:
     """The executor of the core's steps. It implements `driver.Driver`.
 
     Attributes:
+        tasks: The node's background tasks. If one of them raises, the node halts.
         calls: The client calls in flight, by the core's token.
         near_connections: The connections of the clients' near caches, by session ID.
         watchers: The callers that wait for a line to change.
@@ -64,18 +67,23 @@ class StepExecutor:
 
     def __init__(
         self,
+        config: Config,
         machine: Machine,
         memory: MainMemory,
+        peers: Peers,
         metrics: Metrics,
         transition_log: TransitionLogger,
         on_halt: Callable[[], None],
     ) -> None:
+        self._config = config
         self._machine = machine
+        self._peers = peers
         self._me = machine.settings.me
         self._memory = memory
         self._metrics = metrics
         self._transition_log = transition_log
         self._on_halt = on_halt
+        self.tasks = halting("a background task", lambda _: self.halt())
         self.calls: dict[int, Listener] = {}
         self.near_connections: dict[int, NearConnection] = {}
         self.watchers = LineWatchers()
@@ -96,13 +104,11 @@ class StepExecutor:
 
     def start(
         self,
-        peers: Peers,
         membership: MembershipChanges,
         failover: Failover,
         cluster_view: ClusterView,
     ) -> None:
         """Connect the receivers of the effects, and start main memory's background tasks."""
-        self._peers = peers
         self._membership = membership
         self._failover = failover
         self._cluster_view = cluster_view
@@ -376,7 +382,12 @@ class StepExecutor:
         """Halt, because the files are damaged and no other member can replace them."""
         loss = self._machine.replication.agreement.state.loss
         if loss is not None and not self.is_halted:
-            log.error("%s. %s", loss.description, describe_remedy(self._memory.directory))
+            log.error(
+                "%s. %s%s",
+                loss.description,
+                describe_remedy(self._config),
+                fresh_start(self._config),
+            )
             self.has_refused = True
             self.halt()
 

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from mesi_cache.core.messages import PageRequest, RecordRequest
 from mesi_cache.core.replication.messages import CopyRequest
-from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 T = TypeVar("T", bound=CopyRequest | PageRequest | RecordRequest)
 

@@ -23,7 +23,6 @@ from mesi_cache.core.step import Step
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.exports import Exports
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import Peers
 
 log = logging.getLogger(__name__)
@@ -43,8 +42,7 @@ class Failover:
         self._memory = memory
         self._driver = driver
         self._peers = peers
-        self._tasks = BackgroundTasks("replication", driver.halt)
-        self._exports = Exports(peers, self._tasks)
+        self._exports = Exports(peers, driver.tasks)
         self._discarded_view: View | None = None  # See `discard_keys_if_replaced`.
         # Since when the other members have been storing the keys of a failed one, or None.
         self.degraded_since_ms: float | None = None
@@ -53,13 +51,13 @@ class Failover:
         """Start background tasks for the replication effects of `step`."""
         replication = self._machine.replication
         if step.save_view is not None:
-            self._tasks.spawn(self._save_view(replication, step.save_view))
+            self._driver.tasks.spawn(self._save_view(replication, step.save_view))
         if step.prune:
-            self._tasks.spawn(self._prune(replication, step.prune))
+            self._driver.tasks.spawn(self._prune(replication, step.prune))
         for learner, request in step.copy_out:
             self._exports.start(learner, request, partial(self._copy_out, replication))
         for home, page in step.copy_in:
-            self._tasks.spawn(self._copy_in(replication, home, page))
+            self._driver.tasks.spawn(self._copy_in(replication, home, page))
 
     async def _save_view(self, replication: Replication, state: ViewState) -> None:
         """Store `state`, and report that to the core. Retry for as long as the disk is full."""
@@ -119,7 +117,7 @@ class Failover:
         view = replication.view
         if view.is_settled and me not in view.base and view is not self._discarded_view:
             self._discarded_view = view
-            self._tasks.spawn(self._prune(replication, view.number))
+            self._driver.tasks.spawn(self._prune(replication, view.number))
 
     def _log_view(self, previous: View, view: View) -> None:
         def describe(names: set[str]) -> str:
@@ -217,8 +215,3 @@ class Failover:
                 log.warning("stopping before the other members have taken over this node's keys")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
-
-    async def stop(self) -> None:
-        """Cancel all background tasks."""
-        self._machine.replication.stop()
-        await self._tasks.stop()

@@ -13,7 +13,7 @@ because a write moves from a member to Redis and never in the other direction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 from mesi_cache.api.service import KeyPage
@@ -51,7 +51,7 @@ class KeyListing:
     """Both sides of the listing protocol on one member."""
 
     def __init__(
-        self, cluster: Cluster, memory: MainMemory, peers: Callable[[], Peers], queries: Queries
+        self, cluster: Cluster, memory: MainMemory, peers: Peers, queries: Queries
     ) -> None:
         self._cluster = cluster
         self._memory = memory
@@ -95,7 +95,7 @@ class KeyListing:
         return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor, {})
 
     async def _request_keys(self, member: str, request: KeysRequest) -> KeysResponse | Unavailable:
-        if member not in (self._cluster.name, *self._peers().connected):
+        if member not in (self._cluster.name, *self._peers.connected):
             return Unavailable(True, f"Member {member} is not connected")
         response = await self._queries.send(member, request, KeysResponse, REPLY_TIMEOUT_S)
         return response or Unavailable(True, f"Member {member} is not responding")

@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from urllib.parse import urlsplit
+from functools import partial
 
 from mesi_cache import __version__
 from mesi_cache.api import cluster_responses, documented_responses
@@ -22,12 +23,10 @@ from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.core.near.messages import PATH as NEAR_PATH
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
-from mesi_cache.node.lifecycle.gate import wait_at_gate
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.storage.directory.data_dir import DirectoryInUseError
-from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store_factory import store_kind
-from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
+from mesi_cache.storage.integrity.damage import fresh_start
+from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
 from mesi_cache.vendor.nodekit.http.application import Api
@@ -39,15 +38,15 @@ from mesi_cache.vendor.nodekit.http.routes import Route
 from mesi_cache.vendor.nodekit.http.server import HttpServer
 from mesi_cache.vendor.nodekit.http.static import StaticFiles
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
-from mesi_cache.vendor.nodekit.lifecycle.gate import waiting_routes
+from mesi_cache.vendor.nodekit.lifecycle.gate import Inquiries, wait_until_usable, waiting_routes
 from mesi_cache.vendor.nodekit.observability.common_metrics import CommonMetrics
-from mesi_cache.vendor.nodekit.system import process
+from mesi_cache.vendor.nodekit.system import process, remedies
 
 log = logging.getLogger(__name__)
 
 STOP_TIMEOUT_S = 3.0
 CLOSE_TIMEOUT_S = 1.5
-REPLACEMENT_TIMEOUT_S = 5.0
+REPLACEMENT_TIMEOUT_MS = 5_000
 SERVER_NAME = "mesi-cache"  # The value of the Server header.
 _DASHBOARD_FILES = StaticFiles("mesi_cache.dashboard")
 
@@ -72,8 +71,10 @@ def open_member(config: Config, *, is_embedded: bool = False) -> MemberResources
 
 @contextmanager
 def _as_config_error(config: Config) -> Iterator[None]:
+    """Turn the errors of a start into refusals, which offer a fresh start if that would help."""
     try:
-        yield
+        with remedies.offering(fresh_start(config)):
+            yield
     except DirectoryInUseError as e:
         raise SlotInUseError(str(e)) from None
     except OSError as e:
@@ -114,16 +115,21 @@ class Member:
         self.url = config.url
         self.node: NodeDriver | None = None
         self._resources = resources
-        self._on_halt = on_halt
-        self._transition_log_level = transition_log_level
         self._routes = routes
-        self._expect_replacement = expect_replacement
         self._offload_parsing = offload_parsing
-        self._hosted_by = hosted_by
-        self._peers: Peers | None = None
         self._metrics, self._hub = Metrics(), EventHub()
         self._tls = TlsContexts(config.tls) if config.tls else None
         self._tokens = Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None
+        self._create_node = partial(
+            NodeDriver,
+            node_metrics=self._metrics,
+            events=self._hub,
+            on_halt=on_halt,
+            tokens=self._tokens,
+            hosted_by=hosted_by,
+            transition_log_level=transition_log_level,
+            replacement_ms=REPLACEMENT_TIMEOUT_MS if expect_replacement else 0,
+        )
         self._server = HttpServer(SERVER_NAME, max_connections)
         self._common_metrics = CommonMetrics(
             SERVER_NAME,
@@ -135,7 +141,7 @@ class Member:
         )
 
     async def start(self, stop_event: asyncio.Event) -> NodeDriver | None:
-        """Wait until the data directory is usable, and start serving.
+        """Run the steps of a start in order, for both standalone and embedded nodes.
 
         Returns:
             The node, or None if `stop_event` has ended the wait.
@@ -143,19 +149,39 @@ class Member:
         Raises:
             ConfigError: The directory cannot be used, and waiting does not help.
         """
-        resources = self._resources
+        resources, lifecycle = self._resources, self._resources.lifecycle
+        client_ssl = self._tls.client if self._tls else None
+
+        # 1. `open_member` has bound the port, locked and inspected the directory, and opened the
+        # storage unless it is damaged or unreadable.
         if (memory := resources.memory) is None:
-            client_ssl = self._tls.client if self._tls else None
-            if not await wait_at_gate(resources, client_ssl, stop_event, self._listen_at_gate):
-                return None
             with _as_config_error(resources.config):
-                if resources.lifecycle.condition is Condition.DAMAGED:
-                    resources.lifecycle.renew(await asyncio.to_thread(resources.discard_data))
+                # 2. Change nothing until the files are back, or the peers prove that they have all
+                # keys. In the latter case, set the damaged files aside.
+                if not await self._wait_at_gate(client_ssl, stop_event):
+                    return None
+                if lifecycle.condition is Condition.DAMAGED:
+                    lifecycle.renew(await asyncio.to_thread(resources.discard_data))
                 memory = await asyncio.to_thread(resources.open_memory)
+
+        # 3. Let the wall clock reach the new epoch, so that a start without this disk exceeds it.
         if len(memory.members_file.members.names) > 1:
             await memory.epoch_file.wait_for_clock()
-        await resources.lifecycle.start(memory.position, resources.data_dir.is_lock_lost)
-        self.node = self._start_node(memory)
+
+        # 4. Build the node with a suspended core, switch to its facts, and store the directory ID.
+        node = self._create_node(resources, memory, client_ssl=client_ssl)
+        lifecycle.open(node.guard)
+        try:
+            await lifecycle.wait_until_recorded()
+        except asyncio.CancelledError:
+            await node.peers.links.stop()  # The links already watch the cluster secret's file.
+            raise
+
+        # 5. Dial the peers and accept requests. The guard resumes the core once the peers' reports
+        # allow that, after it has given up an empty or outdated directory.
+        self._install_routes(node)
+        node.start()
+        self.node = node
         await self._listen()
         log.info(
             "node %s listening on %s",
@@ -163,57 +189,39 @@ class Member:
             self.url,
             extra={"event": "listening"},
         )
-        return self.node
+        return node
 
     async def _listen(self) -> None:
         await self._server.listen(self._resources.listener, self._tls.server if self._tls else None)
 
-    async def _listen_at_gate(self, link_route: Route) -> None:
-        def not_ready() -> ApiError:
-            return health.not_ready(
-                self._resources.lifecycle.not_ready_reason or "starting", definite=True
-            )
+    async def _wait_at_gate(
+        self, client_ssl: ssl.SSLContext | None, stop_event: asyncio.Event
+    ) -> bool:
+        """Wait until the files are back or may be given up. Return False if the node must stop."""
+        resources, lifecycle = self._resources, self._resources.lifecycle
+        inquiries = Inquiries(
+            lifecycle,
+            LINK_SERVICE,
+            resources.peer_urls(),
+            path=LINK_PATH,
+            secret=resources.config.cluster_secret,
+            client_ssl=client_ssl,
+        )
 
+        def not_ready() -> ApiError:
+            return health.not_ready(lifecycle.not_ready_reason or "starting", definite=True)
+
+        link_route = Route("GET", LINK_PATH, inquiries.accept, "", None, streams=True)
         routes = (*waiting_routes(self._common_metrics), link_route, *self._routes)
         self._server.serve(
             Api(SERVER_NAME, routes, self._metrics, tokens=self._tokens, fallback_error=not_ready)
         )
-        await self._listen()
+        return await wait_until_usable(
+            lifecycle, resources.inspect, inquiries, stop_event=stop_event, listen=self._listen
+        )
 
-    def _start_node(self, memory: MainMemory) -> NodeDriver:
-        resources, metrics, hub, tokens = self._resources, self._metrics, self._hub, self._tokens
-        config = resources.config
-        node = NodeDriver(
-            config,
-            memory,
-            metrics,
-            hub,
-            self._on_halt,
-            transition_log_level=self._transition_log_level,
-            replacement_ms=int(REPLACEMENT_TIMEOUT_S * 1000) if self._expect_replacement else 0,
-        )
-        state = memory.members_file.state
-        hello = PeerHello(
-            state.me,
-            config.node_id,
-            state.cluster,
-            memory.epoch_file.epoch,
-            config.url,
-            hosted_by=self._hosted_by,
-            store=store_kind(config),
-        )
-        peers = self._peers = Peers(
-            hello,
-            node,
-            config.cluster_secret,
-            self._tls.client if self._tls else None,
-            slow_motion=config.classroom,
-            tokens=tokens,
-            clock=memory.clock,
-            lifecycle=resources.lifecycle,
-        )
-        if self._expect_replacement:
-            peers.on_unreachable = _delay_unreachable(peers, config.addr.host)
+    def _install_routes(self, node: NodeDriver) -> None:
+        config, metrics = self._resources.config, self._metrics
         handlers = Handlers(
             node,
             metrics,
@@ -228,7 +236,7 @@ class Member:
                 (
                     *health.with_common_routes(
                         node,
-                        hub,
+                        self._hub,
                         _DASHBOARD_FILES,
                         all_routes,
                         "Coherent cache",
@@ -243,23 +251,21 @@ class Member:
                     Route(
                         "GET", "/readyz", handlers.readyz, "Check whether the node is ready", None
                     ),
-                    Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
+                    Route("GET", LINK_PATH, node.peers.links.accept, "", None, streams=True),
                     Route("GET", NEAR_PATH, node.near_sessions.accept, "", streams=True),
                 ),
                 metrics,
                 nat=config.nat(config.advertise_addr or config.addr),
                 origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
-                tokens=tokens,
+                tokens=self._tokens,
                 max_body_bytes=config.max_body_bytes,
             )
         )
-        node.start(peers, resources)
-        return node
 
     @property
     def connected(self) -> frozenset[str]:
         """The URLs of the members that this member is connected to."""
-        links = self._peers.links.outgoing.values() if self._peers else ()
+        links = self.node.peers.links.outgoing.values() if self.node else ()
         return frozenset(link.hello.url for link in links)
 
     async def stop(self, linger_s: float = 0.0) -> None:
@@ -268,8 +274,8 @@ class Member:
         If other members have taken over, requests get a definite 503 for `linger_s` before the
         connections close. A write that hits a closing connection would have an unknown outcome.
         """
-        if self.node is None or self._peers is None:
-            await self._resources.lifecycle.stop()
+        if self.node is None:
+            await self._resources.lifecycle.close()
             await self._server.stop(CLOSE_TIMEOUT_S)
             return
         deadline = asyncio.get_running_loop().time() + STOP_TIMEOUT_S
@@ -283,31 +289,8 @@ class Member:
         if linger_s and self.node.has_handed_over:
             await asyncio.sleep(min(linger_s, deadline - asyncio.get_running_loop().time()))
         self._hub.close()
-        await self._peers.links.stop()  # The server would otherwise wait for the link handlers.
-        await asyncio.gather(self._server.stop(CLOSE_TIMEOUT_S), self._resources.lifecycle.stop())
-
-
-def _delay_unreachable(peers: Peers, host: str) -> Callable[[str, str], None]:
-    """Wrap `peers.on_unreachable` to give members on `host` time to be replaced."""
-    report = peers.on_unreachable
-    loop = asyncio.get_running_loop()
-
-    def report_if_still_down(name: str, reason: str, connection_count: int) -> None:
-        # A member that has connected in the meantime may be down again, but not for long enough.
-        if peers.connection_counts[name] == connection_count:
-            report(name, reason)
-
-    def on_unreachable(name: str, reason: str) -> None:
-        is_local = urlsplit(peers.addresses.get(name, name)).hostname == host
-        loop.call_later(
-            REPLACEMENT_TIMEOUT_S if is_local else 0,
-            report_if_still_down,
-            name,
-            reason,
-            peers.connection_counts[name],
-        )
-
-    return on_unreachable
+        await self.node.peers.links.stop()  # The server would otherwise wait for the link handlers.
+        await asyncio.gather(self._server.stop(CLOSE_TIMEOUT_S), self._resources.lifecycle.close())
 
 
 def bind(addr: Address, flag: str) -> socket.socket:

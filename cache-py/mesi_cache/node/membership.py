@@ -46,14 +46,19 @@ from mesi_cache.node.exports import Exports
 from mesi_cache.node.queries import Queries
 from mesi_cache.node.row_verification import RowVerification
 from mesi_cache.storage.directory.members_file import StoredMembership, is_initial_member
+from mesi_cache.storage.integrity.damage import fresh_start
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store
-from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse
-from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
-from mesi_cache.vendor.nodekit.peers.resolver import new_connector
+from mesi_cache.vendor.nodekit.peers.handshake import (
+    Cause,
+    LinkFailure,
+    OutdatedPeerError,
+    classify,
+)
+from mesi_cache.vendor.nodekit.peers.resolver import new_session
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +83,7 @@ class MembershipChanges:
         memory: MainMemory,
         driver: Driver,
         conflicts: Conflicts,
-        peers: Callable[[], Peers],
+        peers: Peers,
         queries: Queries,
     ) -> None:
         self._config = config
@@ -94,12 +99,13 @@ class MembershipChanges:
         self._adopting: Members | None = None
         self._adoption: asyncio.Task[None] | None = None  # The latest task that stores a list.
         self._adoption_lock = asyncio.Lock()
-        self._tasks = BackgroundTasks("a membership change", driver.halt)
+        self._tasks = driver.tasks
+        self._exports = Exports(peers, self._tasks)
         self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
         self._verification = RowVerification(memory, queries, self._tasks)
         queries.serve(MembershipRequest, self._respond)
         self._list_versions: dict[str, int] = {}  # Of the latest list that each peer has sent.
-        self._join_failure = ""  # Why the latest join request has failed, or "".
+        self._join_failure: LinkFailure | None = None  # Of the latest join request.
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
         # Raises the version floor. None unless a peer has revealed that this node lost its disk.
         self._disk_loss_task: asyncio.Task[None] | None = None
@@ -111,19 +117,13 @@ class MembershipChanges:
         if self.is_discovering:
             machine.directory.pause_grants()
 
-    def start(self, peers: Peers) -> None:
+    def start(self) -> None:
         """Connect to the stored members, and start joining if `--join` was given."""
-        self._exports = Exports(peers, self._tasks)
-        peers.known_peers = {**self._memory.members_file.state.known_peers}
         self._connect_members(self._machine.membership.members)
         if self._config.join and not self._cluster:
             self._tasks.spawn(self._join_loop())
         if self.is_discovering:
             self._tasks.spawn(self._discover_peers())
-
-    async def stop(self) -> None:
-        """Cancel all background tasks."""
-        await self._tasks.stop()
 
     # --- Peers and identity ---
 
@@ -132,7 +132,7 @@ class MembershipChanges:
         return self._machine.settings.me
 
     def _connect_members(self, members: Members, extra_names: Iterable[str] = ()) -> None:
-        peers, state = self._peers(), self._memory.members_file.state
+        peers, state = self._peers, self._memory.members_file.state
         others = sorted({*members.names, *members.participants, *extra_names} - {self._me})
         peers.me.cluster = self._cluster
         known_addresses = state.addresses | peers.addresses  # Includes members that are leaving.
@@ -144,7 +144,7 @@ class MembershipChanges:
         if name == self._me:
             return self._config.url
         stored_url = self._memory.members_file.state.addresses.get(name)
-        return stored_url or self._peers().addresses.get(name) or first_url(name)
+        return stored_url or self._peers.addresses.get(name) or first_url(name)
 
     def rejection_reason(self) -> str | None:
         """Return why this node cannot serve clients as a member, or None if it can."""
@@ -154,24 +154,25 @@ class MembershipChanges:
         if not self._cluster and not self._config.join:
             return "This node has not finished joining: if this persists, restart it with --join"
         if not self._cluster:
-            failure = self._join_failure and f": {self._join_failure}"
+            failure = f": {self._join_failure.text}" if self._join_failure else ""
             return f"Waiting to join through {', '.join(self._config.join)}{failure}"
         return "This node has left the cluster"
 
     @property
     def is_joining_outdated_cluster(self) -> bool:
         """Whether `--join` leads to a node whose release is too old for a link."""
-        return not self._cluster and self._join_failure == OUTDATED_PEER
+        failure = self._join_failure
+        return not self._cluster and failure is not None and failure.cause is Cause.OUTDATED_PEER
 
     def on_up(self, hello: PeerHello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
-        self._peers().send(hello.name, MemberList(self._machine.membership.members))
+        self._peers.send(hello.name, MemberList(self._machine.membership.members))
         if hello.knows_receiver and self.may_reveal_disk_loss(hello.name):
             self._disk_loss_task = self._disk_loss_task or self._tasks.spawn(
                 self._recover_from_disk_loss(hello)
             )
             self._tasks.spawn(self._record_peer_after(self._disk_loss_task, hello))
-        elif hello.name not in self._peers().known_peers:
+        elif hello.name not in self._peers.known_peers:
             self._record_peer(hello)
 
     def may_reveal_disk_loss(self, name: str) -> bool:
@@ -179,7 +180,7 @@ class MembershipChanges:
 
         Only initial members keep their name after losing their disk.
         """
-        return name not in self._peers().known_peers and is_initial_member(self._me)
+        return name not in self._peers.known_peers and is_initial_member(self._me)
 
     async def _record_peer_after(
         self, disk_loss_task: asyncio.Task[None], hello: PeerHello
@@ -191,7 +192,7 @@ class MembershipChanges:
 
     def _record_peer(self, hello: PeerHello) -> None:
         first_epoch = {hello.name: hello.epoch}
-        self._peers().known_peers |= first_epoch
+        self._peers.known_peers |= first_epoch
         self._store_later(
             lambda state: replace(state, known_peers={**first_epoch, **state.known_peers})
         )
@@ -212,7 +213,7 @@ class MembershipChanges:
 
     async def _discover_peers(self) -> None:
         """Resume grants after dialing every peer, since any of them may report a lost disk."""
-        await self._peers().all_dialed.wait()
+        await self._peers.all_dialed.wait()
         if self._disk_loss_task is not None:
             await self._disk_loss_task
         self.is_discovering = False
@@ -296,7 +297,7 @@ class MembershipChanges:
         if members.version == local_members.version and members.previous != local_members.previous:
             self._conflicts.report(
                 "Several nodes accepted writes before --peers was corrected: stop all nodes, and "
-                "empty all data directories except one"
+                f"empty all data directories except one{fresh_start(self._config)}"
             )
 
     def _log_change(self, old_members: Members, members: Members) -> None:
@@ -339,10 +340,10 @@ class MembershipChanges:
             record = await self._memory.loader.peek(request.key)
             if isinstance(record, StoreUnavailableError):
                 return  # The new home will retry.
-            self._peers().send(target, RecordResponse(request.version, request.key, record))
+            self._peers.send(target, RecordResponse(request.version, request.key, record))
             return
         page = await self._memory.transfer.export_page(request.after, self._keys_at(target))
-        self._peers().send(target, PageResponse(request.version, request.after, *page))
+        self._peers.send(target, PageResponse(request.version, request.after, *page))
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
         await self._memory.transfer.import_page(page.rows, page.last_uses)
@@ -386,7 +387,7 @@ class MembershipChanges:
 
     def describe(self) -> MembersResponse:
         """Return the body of `GET /members`."""
-        membership, connected = self._machine.membership, self._peers().connected
+        membership, connected = self._machine.membership, self._peers.connected
         members = membership.members
         backups, change = BackupStatus(self._machine), None
 
@@ -426,7 +427,7 @@ class MembershipChanges:
 
     def _find_absent(self, members: Members) -> list[str]:
         """Return the participants that are disconnected, or cannot use their data directories."""
-        present = {*self._peers().connected} - {*self._machine.replication.waiting_members}
+        present = {*self._peers.connected} - {*self._machine.replication.waiting_members}
         if not self._machine.is_suspended:
             present.add(self._me)
         return [name for name in members.participants if name not in present]
@@ -446,7 +447,7 @@ class MembershipChanges:
             f"one process serves {' and '.join(urls)}: if it stalls, some or all keys are "
             "unavailable until it continues or exits. To avoid this, run one process for each "
             "address"
-            for urls in self._peers().urls_by_process()
+            for urls in self._peers.urls_by_process()
             if len(urls) > 1
         ]
 
@@ -630,7 +631,7 @@ class MembershipChanges:
 
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
-        failures: dict[str, str] = {}  # The latest one at each URL.
+        failures: dict[str, LinkFailure] = {}  # The latest one at each URL.
         while not self._cluster:
             async with self._session() as session:
                 for url in self._config.join:
@@ -639,23 +640,24 @@ class MembershipChanges:
                         body = {"addr": self._config.url}
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
                             text = await response.text(errors="replace")
-                            failure = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
+                            failure = LinkFailure(
+                                Cause.MISCONFIGURED, f"{response.status} {text[:MAX_QUOTED_CHARS]}"
+                            )
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
                     except _REQUEST_ERRORS as e:
-                        failure = str(e) or type(e).__name__
+                        failure = LinkFailure(classify(e).cause, str(e) or type(e).__name__)
                     self._join_failure = failure
                     if failure != failures.get(url):
                         failures[url] = failure
-                        log.warning("cannot join through %s yet: %s", url, failure)
+                        log.warning("cannot join through %s yet: %s", url, failure.text)
             await asyncio.sleep(JOIN_RETRY_S)
 
     def _session(self) -> aiohttp.ClientSession:
         secret = self._config.cluster_secret
-        client_ssl = self._peers().client_ssl
-        return aiohttp.ClientSession(
+        return new_session(
+            self._peers.client_ssl,
             headers=secret.headers() if secret else {},
-            connector=new_connector(ssl=client_ssl or True),
             timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + 1),
         )
 

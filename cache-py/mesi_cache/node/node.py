@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 from collections.abc import Callable, Sequence
 from typing import Literal, get_args
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -22,12 +24,12 @@ from mesi_cache.api.cluster_responses import (
 )
 from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
-from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import (
     GetM,
     GetS,
     Hello,
+    MemberList,
     Recalled,
     Relay,
     Replicate,
@@ -41,7 +43,7 @@ from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.cluster_view import ClusterView
-from mesi_cache.node.conflicts import PEERS_MISMATCH, Conflicts
+from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.diagnostics import Diagnostics
 from mesi_cache.node.disk_monitor import DiskMonitor
 from mesi_cache.node.eviction import Evictor
@@ -52,19 +54,27 @@ from mesi_cache.node.lifecycle.guard import DirectoryGuard
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.near_sessions import NearSessions
-from mesi_cache.node.peer_dispatch import PeerDispatcher
 from mesi_cache.node.queries import Queries
 from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
-from mesi_cache.storage.integrity.damage import LostFileError
+from mesi_cache.storage.integrity.damage import LostFileError, describe_unaccepted_loss
 from mesi_cache.storage.integrity.file_watch import watch_files
 from mesi_cache.storage.integrity.scan import scan_forever
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store_factory import describe_store
-from mesi_cache.storage.tasks import BackgroundTasks
-from mesi_cache.transport.peers import PeerHello, Peers
-from mesi_cache.transport.wire import WireMessage
+from mesi_cache.storage.store_factory import describe_store, store_kind
+from mesi_cache.transport.peers import PeerHello, Peers, Rejection
+from mesi_cache.transport.wire import (
+    Activity,
+    NewEpoch,
+    Query,
+    QueryResponse,
+    StartRecord,
+    Watch,
+    WireMessage,
+)
+from mesi_cache.vendor.nodekit.http.auth import Tokens
 from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.lifecycle.facts import Reason
 
 log = logging.getLogger(__name__)
 
@@ -79,20 +89,34 @@ class NodeDriver(ClientCalls):
     """One member's runtime.
 
     It implements `api.service.Service` for the HTTP handlers, and `PeerListener` for the peer
-    connections.
+    connections. The constructor connects the parts, and `start` sets them running.
+
+    Attributes:
+        name: This member's name.
+        store: The parts of `--store` that all members must share.
+        peers: The connections to the other members.
+        membership: The work of joining and leaving.
+        guard: The facts of the open data directory.
+        near_sessions: The sessions of the clients' near caches.
     """
 
     def __init__(
         self,
-        config: Config,
+        resources: MemberResources,
         memory: MainMemory,
         node_metrics: Metrics,
         events: EventHub,
         on_halt: Callable[[], None],
         *,
-        transition_log_level: int = logging.INFO,
-        replacement_ms: int = 0,
+        client_ssl: ssl.SSLContext | None,
+        tokens: Tokens | None,
+        hosted_by: str,
+        transition_log_level: int,
+        replacement_ms: int,
     ) -> None:
+        config = self._config = resources.config
+        self._lifecycle, self._data_dir = resources.lifecycle, resources.data_dir
+        self._replacement_ms = replacement_ms
         wait_ms, me = memory.epoch_file.lease_wait_ms, memory.members_file.state.me
         stored = memory.replication_file.state
         machine = Machine(
@@ -105,16 +129,38 @@ class NodeDriver(ClientCalls):
             received_from=memory.members_file.state.received_from,
             view_state=stored.views,
         )
-        self._node_ids = machine.names
-        self._node_ids[me] = config.node_id
+        machine.names[me] = config.node_id
+        self.name, self.store = me, describe_store(config)
+        hello = PeerHello(
+            me,
+            config.node_id,
+            memory.members_file.state.cluster,
+            memory.epoch_file.epoch,
+            config.url,
+            hosted_by=hosted_by,
+            store=store_kind(config),
+        )
+        peers = self.peers = Peers(
+            hello,
+            self,
+            config.cluster_secret,
+            client_ssl,
+            known_peers=memory.members_file.state.known_peers,
+            slow_motion=config.classroom,
+            tokens=tokens,
+            clock=memory.clock,
+            lifecycle=resources.lifecycle,
+        )
         transition_log = TransitionLogger(
             events.publish, transition_log_level, lambda name: machine.names.get(name, name)
         )
-        executor = StepExecutor(machine, memory, node_metrics, transition_log, on_halt)
+        executor = StepExecutor(
+            config, machine, memory, peers, node_metrics, transition_log, on_halt
+        )
         conflicts = Conflicts()
-        queries = self._queries = Queries(me, self._require_peers, executor.halt)
+        queries = self._queries = Queries(me, peers, executor.halt)
         self.membership = MembershipChanges(
-            config, machine, memory, executor, conflicts, self._require_peers, queries
+            config, machine, memory, executor, conflicts, peers, queries
         )
         super().__init__(
             machine,
@@ -124,17 +170,14 @@ class NodeDriver(ClientCalls):
             conflicts,
             self.membership.rejection_reason,
         )
-        self._config = config
         self._events = events
-        self._peers: Peers | None = None
         self._diagnostics = Diagnostics(config, machine, memory, node_metrics, queries)
         self._started_ms = now_ms()
         self._backup_status = BackupStatus(machine)
-        self._tasks = BackgroundTasks("a background task", executor.halt)
         self.near_sessions = NearSessions(
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
-        self._key_listing = KeyListing(self, memory, self._require_peers, queries)
+        self._key_listing = KeyListing(self, memory, peers, queries)
         self._bulk_deleter = BulkDeleter(machine, memory, executor, queries)
         self._cluster_view = ClusterView(
             config.node_id,
@@ -142,36 +185,28 @@ class NodeDriver(ClientCalls):
             node_metrics,
             events,
             self.membership.describe,
-            self._require_peers,
+            peers,
             queries,
         )
+        self._failover = Failover(machine, memory, executor, peers)
+        self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)
+        self.guard = DirectoryGuard(resources, machine, memory, executor, peers, conflicts)
 
-    def start(self, peers: Peers, resources: MemberResources) -> None:
+    def start(self) -> None:
         """Start the background tasks and connect to the other members."""
         machine, memory, executor = self.machine, self._memory, self._executor
-        self._peers = peers
-        self._failover = Failover(machine, memory, executor, peers)
-        self._lifecycle, self._data_dir = resources.lifecycle, resources.data_dir
-        self._guard = DirectoryGuard(
-            self._lifecycle, resources.proof, machine, memory, executor, peers, self.conflicts
-        )
-        self._dispatcher = PeerDispatcher(
-            machine, self.membership, self._guard.start_records, self._cluster_view, self._queries
-        )
-        executor.start(peers, self.membership, self._failover, self._cluster_view)
-        self.membership.start(peers)
-        self._cluster_view.start()
+        executor.start(self.membership, self._failover, self._cluster_view)
+        self.membership.start()
         if memory.epoch_file.lease_wait_ms:
-            self._tasks.spawn(self._wait_for_leases())
+            executor.tasks.spawn(self._wait_for_leases())
         machine.start(executor.step(), lease_ms=memory.epoch_file.lease_wait_ms)
-        self._guard.start()
+        self.guard.start()
         if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
-            self._tasks.spawn(evictor.run(memory.unsaved.usage))
-        self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover, self._tasks)
-        self._tasks.spawn(self._disk_monitor.run())
-        self._tasks.spawn(scan_forever(memory))
-        self._tasks.spawn(watch_files(memory, resources.data_dir))
+            executor.tasks.spawn(evictor.run(memory.unsaved.usage))
+        executor.tasks.spawn(self._disk_monitor.run())
+        executor.tasks.spawn(scan_forever(memory))
+        executor.tasks.spawn(watch_files(memory, self._data_dir))
         executor.schedule_tick()
 
     async def _wait_for_leases(self) -> None:
@@ -219,11 +254,11 @@ class NodeDriver(ClientCalls):
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
-        links = self._require_peers().links
+        links = self.peers.links
         self._metrics.peer_frames_sent = links.frames_sent
         self._metrics.peer_messages_sent = links.messages_sent
         self._metrics.peer_messages_dropped = links.dropped
-        self._metrics.peer_replication_messages = self._require_peers().replication_messages_sent
+        self._metrics.peer_replication_messages = self.peers.replication_messages_sent
         self._metrics.peers_connected = len(links.outgoing)
         return self._diagnostics.metrics_json() | {
             "disk_slow": int(self._disk_monitor.report.is_slow),
@@ -235,16 +270,6 @@ class NodeDriver(ClientCalls):
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
         return metrics.as_prometheus(self.metrics_json()) + self._metrics.histograms()
-
-    @property
-    def name(self) -> str:
-        """This member's name."""
-        return self._me
-
-    @property
-    def store(self) -> str:
-        """The parts of `--store` that all members must share."""
-        return describe_store(self._config)
 
     @property
     def is_joining_outdated_cluster(self) -> bool:
@@ -263,9 +288,10 @@ class NodeDriver(ClientCalls):
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
-        connected = self._peers.connected if self._peers is not None else frozenset[str]()
         is_ready = self.not_ready_reason() is None
-        status = self._diagnostics.status(connected, self._lifecycle.status(), ready=is_ready)
+        status = self._diagnostics.status(
+            self.peers.connected, self._lifecycle.status(), ready=is_ready
+        )
         return dict(msgspec.to_builtins(status))  # `CacheNode.status` returns a dictionary.
 
     def not_ready_reason(self) -> str | None:
@@ -274,21 +300,22 @@ class NodeDriver(ClientCalls):
             return STOPPING
         if reason := self.membership.rejection_reason():
             return reason
-        if reason := self._guard.find_store_mismatch():
-            return reason
-        self._guard.update_condition()
+        if reason := self.guard.find_store_mismatch():
+            return reason + self._lifecycle.fresh_start
+        self.guard.update_condition()
         if reason := self.conflicts.describe() or self._lifecycle.not_ready_reason:
-            return reason
+            is_idle = self._lifecycle.reason is Reason.AWAITING_COPY and not self.conflicts
+            return ". ".join((reason, *self.peers.describe_failures())) if is_idle else reason
         if self.machine.replication.withdrawal and not self.machine.replication.is_in_view:
             return self._disk_monitor.withdrawal_reason or REPAIRING
-        is_looking = self.membership.is_discovering or self._guard.is_held
-        if is_looking or not self._require_peers().has_tried_all:
+        is_looking = self.membership.is_discovering or self.guard.is_held
+        if is_looking or not self.peers.has_tried_all:
             return "Looking for the other members"
         backups_reason = self._backup_status.not_ready_reason(
-            now_ms(), self._started_ms, self._require_peers().stopped
+            now_ms(), self._started_ms, self.peers.stopped
         )
         if backups_reason:
-            return ". ".join((backups_reason, *self._require_peers().describe_failures()))
+            return ". ".join((backups_reason, *self.peers.describe_failures()))
         directory, lender = self.machine.directory, self.machine.lender
         left_ms = max(directory.grants_from_ms, lender.earlier_leases_until_ms) - now_ms()
         if left_ms > 0:
@@ -301,17 +328,20 @@ class NodeDriver(ClientCalls):
 
     def warnings(self) -> Sequence[str]:
         """Return descriptions of problems that do not prevent the node from serving."""
+        loss = self._memory.replication_file.state.unaccepted_loss
         return [
             *self._config.token_warnings(self._config.addr),
             *self._memory.warnings,
             *self._memory.repairs.values(),
             *self._disk_monitor.warnings(),
             *self.membership.change_warnings(),
-            *self._require_peers().store_mismatches.values(),
+            *self.peers.describe_rejections(Rejection.OTHER_STORE),
             *self._backup_status.warnings(now_ms(), self._config.copies),
-            *filter(None, [self._memory.replication_file.state.unaccepted_loss]),
-            *self._backup_status.unavailable_homes(now_ms(), self._require_peers().connected),
-            *self._require_peers().links.peer_warnings(),
+            *filter(
+                None, [describe_unaccepted_loss(loss, self._config.data_dir, self._config.store)]
+            ),
+            *self._backup_status.unavailable_homes(now_ms(), self.peers.connected),
+            *self.peers.links.peer_warnings(),
         ]
 
     # --- Peer callbacks ---
@@ -321,22 +351,42 @@ class NodeDriver(ClientCalls):
         self._executor.run(self._dispatch, hello, messages)
 
     def _dispatch(self, step: Step, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
-        self._node_ids[hello.name] = hello.node_id
+        self.machine.names[hello.name] = hello.node_id
         # Requests are dropped while this peer may yet reveal that this node has lost its disk.
         may_reveal_disk_loss = self.membership.may_reveal_disk_loss(hello.name)
         for message in messages:
             if type(message) in _FREQUENT_TYPES and not may_reveal_disk_loss:
                 self.machine.receive(step, hello.name, hello.epoch, message)  # type: ignore[arg-type]  # Checked above.
             elif not (may_reveal_disk_loss and isinstance(message, GetS | GetM | Recalled)):
-                self._dispatcher.dispatch(step, hello, message)
+                self._route(step, hello, message)
+
+    def _route(self, step: Step, hello: PeerHello, message: WireMessage) -> None:
+        match message:
+            case NewEpoch(epoch):
+                hello.epoch = epoch
+            case StartRecord():
+                self.guard.start_records.on_record(hello.name, message)
+            case Watch():
+                self._cluster_view.on_watch(hello.name)
+            case Activity():
+                self._cluster_view.on_activity(hello.name, message)
+            case MemberList(members):
+                self.membership.on_member_list(hello, members)
+                self.machine.receive(step, hello.name, hello.epoch, message)
+            case _ if isinstance(message, Query):
+                self._queries.on_query(hello.name, message)
+            case _ if isinstance(message, QueryResponse):
+                self._queries.on_response(message)
+            case _:
+                self.machine.receive(step, hello.name, hello.epoch, message)
 
     def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
-        self._node_ids[hello.name] = hello.node_id
+        self.machine.names[hello.name] = hello.node_id
         self.conflicts.clear_reported()
         self._events.publish("peer_up", url=hello.url, id=hello.node_id)
         self.membership.on_up(hello)
-        self._guard.on_up(hello)
+        self.guard.on_up(hello)
         self._executor.run(self._greet, hello)
 
     def _greet(self, step: Step, hello: PeerHello) -> None:
@@ -346,11 +396,22 @@ class NodeDriver(ClientCalls):
 
     def on_down(self, name: str) -> None:
         """Publish the loss of a connection."""
-        self._events.publish("peer_down", url=self._require_peers().addresses.get(name, name))
+        self._events.publish("peer_down", url=self.peers.addresses.get(name, name))
 
     def on_unreachable(self, name: str, reason: str) -> None:
         """Fail the calls that need an unreachable member, unless a backup can take over."""
-        self._executor.run(self.machine.set_link_error, name, reason)
+        connection_count = self.peers.connection_counts[name]
+
+        def report() -> None:
+            # A member that has connected meanwhile may be down again, but not for long enough.
+            if self.peers.connection_counts[name] == connection_count:
+                self._executor.run(self.machine.set_link_error, name, reason)
+
+        is_local = urlsplit(self.peers.addresses.get(name, name)).hostname == self._config.addr.host
+        if is_local and self._replacement_ms:
+            asyncio.get_running_loop().call_later(self._replacement_ms / 1000, report)
+        else:
+            report()
 
     def on_reachable(self, name: str) -> None:
         """Resume sending requests to a member."""
@@ -362,7 +423,7 @@ class NodeDriver(ClientCalls):
 
     def on_conflict(self, reason: str) -> None:
         """Stop serving while `reason` is reported, because local keys may have a second home."""
-        self.conflicts.report(reason)
+        self.conflicts.report(reason + self._lifecycle.fresh_start)
 
     def latest_epoch(self, name: str) -> int:
         """Return the latest known epoch of a member, or 0."""
@@ -375,8 +436,8 @@ class NodeDriver(ClientCalls):
         one, so this node keeps serving. Otherwise it cannot determine which list is correct, and it
         stops serving.
         """
-        if not self._require_peers().known_peers and len(self.machine.placement.members) > 1:
-            self.on_conflict(f"{PEERS_MISMATCH} {url}")
+        if not self.peers.known_peers and len(self.machine.placement.members) > 1:
+            self.on_conflict(self.guard.classify_mismatch().describe(self._config, url))
 
     # --- Shutdown ---
 
@@ -429,13 +490,6 @@ class NodeDriver(ClientCalls):
 
     async def _stop_activity(self) -> None:
         self._executor.stop()
-        await self._failover.stop()
-        await self._tasks.stop()
-        await self._guard.stop()
+        self.machine.replication.stop()
+        await self._executor.tasks.stop()
         await self._queries.stop()
-        await self.membership.stop()
-
-    def _require_peers(self) -> Peers:
-        if self._peers is None:
-            raise RuntimeError("call start() first")
-        return self._peers

@@ -31,7 +31,7 @@ _Handler = Callable[[Any], Awaitable[Any]]
 class Queries:
     """Both sides of all queries on one member. Neither a query nor its response is retried."""
 
-    def __init__(self, me: str, peers: Callable[[], Peers], halt: Callable[[], None]) -> None:
+    def __init__(self, me: str, peers: Peers, halt: Callable[[], None]) -> None:
         self._me = me
         self._peers = peers
         self._halt = halt
@@ -87,10 +87,10 @@ class Queries:
 
     async def _send_when_connected(self, member: str, message: Query | QueryResponse) -> None:
         for _ in range(int(LINK_TIMEOUT_S / POLL_INTERVAL_S)):
-            if member in self._peers().links.outgoing:
+            if member in self._peers.links.outgoing:
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
-        self._peers().send(member, message)
+        self._peers.send(member, message)
 
     def _on_failure(self, error: BaseException) -> None:
         log.error("cannot respond to another member: %s", error, exc_info=error)

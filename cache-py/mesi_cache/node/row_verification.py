@@ -17,8 +17,8 @@ from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.integrity.scan import scan_database
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
-from mesi_cache.storage.tasks import BackgroundTasks
 from mesi_cache.transport.wire import VerifyRequest, VerifyResponse
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

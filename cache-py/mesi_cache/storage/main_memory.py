@@ -42,11 +42,12 @@ from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.storage.records.unsaved import UnsavedWrites
 from mesi_cache.storage.store import RestoredState, StoreUnavailableError
 from mesi_cache.storage.store_factory import database_path, open_store
-from mesi_cache.storage.tasks import BackgroundTasks
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks, halting
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +160,7 @@ class MainMemory:
             contents = contents or inspect_for(config)
             if contents.inspection.condition is Condition.DAMAGED:
                 problem = contents.inspection.problem
-                raise ConfigError(f"{problem}. {describe_remedy(config.data_dir)}")
+                raise DirectoryError(f"{problem}. {describe_remedy(config)}")
             if (wal := contents.stray_wal) is not None:
                 target = set_aside(wal.parent, [wal])
                 log.warning("%s does not belong to the database, and is now in %s", wal, target)
@@ -222,7 +223,7 @@ class MainMemory:
         """
         self.log.notify_commits(on_committed)
         self.checkpoints.use_inputs(inputs)
-        tasks = self._tasks = BackgroundTasks("main memory", on_failure)
+        tasks = self._tasks = halting("main memory", lambda _: on_failure())
         tasks.spawn(self.log.run())
         tasks.spawn(self.checkpoints.run())
         tasks.spawn(self.loader.run(tasks, on_loaded))

@@ -8,10 +8,10 @@ in `--peers`.
 from __future__ import annotations
 
 import asyncio
-import re
 import ssl
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from enum import Enum, StrEnum
 from typing import Protocol
 
 import msgspec
@@ -24,23 +24,29 @@ from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
-from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER
+from mesi_cache.vendor.nodekit.peers.handshake import Cause, LinkFailure
 
 LINK_SERVICE = "mesi-cache"
 LINK_PATH = "/peer/link"
-# Peers match on these rejection texts, so they are part of the protocol and must not change.
-REJECT_OTHER_CLUSTER = "was started with other --peers than this node"
-REJECT_OTHER_STORE = "start all members with the same kind of --store"
-REJECT_DUPLICATE = "is another process, at"
-REJECT_CLOCK_BEHIND = (
-    "has a new data directory and a clock that is behind: set the clock, and restart it"
-)
 PROTOCOL_VERSIONS = (6, 6)  # The oldest and the newest supported version of the peer protocol.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord)  # They have their own metric.
-# The reasons that `PeerLinks` reports for a peer without a process, or without a DNS entry yet.
-_NOT_RUNNING = re.compile(r"connection refused|the DNS lookup of \S+ failed")
 
 PeerLink = Link[str, "PeerHello", WireMessage]
+
+
+class Rejection(StrEnum):
+    """The reasons for which a member rejects a link.
+
+    Peers recognize a rejection by its phrase, so the values are part of the protocol.
+    """
+
+    OTHER_CLUSTER = "was started with other --peers than this node"
+    OTHER_STORE = "start all members with the same kind of --store"
+    NOT_A_MEMBER = "is not a member"
+    DUPLICATE = "is another process, at"
+    CLOCK_BEHIND = (
+        "has a new data directory and a clock that is behind: set the clock, and restart it"
+    )
 
 
 class PeerHello(msgspec.Struct):
@@ -81,7 +87,7 @@ class PeerListener(Protocol):
     def on_moved(self, name: str, url: str) -> None:
         """Handle a change of a member's address."""
 
-    def on_cluster_mismatch(self, name: str) -> None:
+    def on_cluster_mismatch(self, url: str) -> None:
         """Handle a node that was started with a different member list."""
 
     def on_conflict(self, reason: str) -> None:
@@ -101,24 +107,20 @@ class Peers:
         secret: ClusterSecret | None,
         client_ssl: ssl.SSLContext | None,
         *,
-        slow_motion: bool = False,
-        tokens: Tokens | None = None,
-        clock: ClusterClock | None = None,
-        lifecycle: Lifecycle | None = None,
+        known_peers: Mapping[str, int],
+        slow_motion: bool,
+        tokens: Tokens | None,
+        clock: ClusterClock,
+        lifecycle: Lifecycle,
     ) -> None:
         self.me = me
         self.client_ssl = client_ssl
         # Every peer that has ever connected -> its first epoch.
-        self.known_peers: dict[str, int] = {}
+        self.known_peers = dict(known_peers)
         self.addresses: dict[str, str] = {}
-        # The reason of each member that has rejected this node's `--store`, until it connects.
-        self.store_mismatches: dict[str, str] = {}
-        # The members that were found to run release 0.4.0 or earlier, until they connect.
-        self.outdated: set[str] = set()
         self.replication_messages_sent = 0
         self.connection_counts = Counter[str]()  # Outgoing connections so far, by member.
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
-        self.on_unreachable: Callable[[str, str], None] = listener.on_unreachable
         self.links: PeerLinks[str, PeerHello, WireMessage] = PeerLinks(
             LINK_SERVICE,
             me,
@@ -126,9 +128,10 @@ class Peers:
             message_type=WireMessage,
             key_of=lambda hello: hello.name,
             admit=lambda hello, _: self._rejection_reason(hello),
-            on_batch=self._on_batch,
+            on_batch=lambda link, messages: listener.on_batch(link.hello, messages),
             on_up=self._on_up,
             on_down=self._on_down,
+            rejections=Rejection,
             on_rejected=self._on_rejected,
             on_connect_failed=self._on_connect_failed,
             secret=secret,
@@ -144,7 +147,9 @@ class Peers:
         self._proxied: Mapping[str, str] = {}
         self._hints: Sequence[str] = ()  # URLs at which to look for members that have moved.
         self._untried: set[str] = set()
-        self._unreachable: dict[str, str] = {}  # Member name -> reason.
+        self._unreachable: dict[str, LinkFailure] = {}  # The latest failure, by member.
+        # The text of each kind of rejection since the last link, by member.
+        self._rejections: dict[str, dict[Enum, str]] = {}
 
     def connect(
         self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
@@ -158,9 +163,6 @@ class Peers:
         """
         self._untried |= {*addresses} - {*self.addresses}
         self._untried &= {*addresses}
-        self.outdated &= {*addresses}
-        for name in {*self.store_mismatches} - {*addresses}:
-            del self.store_mismatches[name]
         self.addresses, self._proxied = dict(addresses), proxied
         for name, link in self.links.incoming.items():  # These may predate the member list.
             if addresses.get(name, link.hello.url) != link.hello.url and name not in proxied:
@@ -210,14 +212,36 @@ class Peers:
     @property
     def stopped(self) -> list[str]:
         """The members that refuse connections, or whose names are unknown."""
-        return [name for name, reason in self._unreachable.items() if _NOT_RUNNING.match(reason)]
+        return [
+            name
+            for name, failure in self._unreachable.items()
+            if failure.cause is Cause.NOT_RUNNING
+        ]
 
     def describe_failures(self) -> list[str]:
         """Describe each failure to connect to a member that may be running."""
         return [
-            f"No link to {self.addresses.get(name, name)}: {reason}"
-            for name, reason in sorted(self._unreachable.items())
-            if not _NOT_RUNNING.match(reason)
+            f"No link to {self.addresses.get(name, name)}: {failure.text}"
+            for name, failure in sorted(self._unreachable.items())
+            if failure.cause is not Cause.NOT_RUNNING
+        ]
+
+    def describe_rejections(self, cause: Enum) -> list[str]:
+        """Describe the rejections of one kind. Each lasts until its member connects or leaves."""
+        return [
+            texts[cause]
+            for name, texts in self._rejections.items()
+            if cause in texts and name in self.addresses
+        ]
+
+    @property
+    def urls_with_other_list(self) -> list[str]:
+        """The URLs of the running peers that reject this node because of their member list."""
+        return [
+            self.addresses[name]
+            for name, failure in sorted(self.links.missing.items())
+            if failure.is_from_peer
+            and failure.cause in (Rejection.OTHER_CLUSTER, Rejection.NOT_A_MEMBER)
         ]
 
     @property
@@ -237,27 +261,34 @@ class Peers:
         if not self.me.cluster and hello.cluster:
             return None  # This node is joining, so it accepts any cluster.
         if hello.cluster and hello.cluster != self.me.cluster:
-            self._listener.on_cluster_mismatch(hello.name)
-            return f"{hello.url} {REJECT_OTHER_CLUSTER} ({self.me.url})"
+            self._listener.on_cluster_mismatch(hello.url)
+            return (
+                f"{hello.url} {Rejection.OTHER_CLUSTER} ({self.me.url}) stored at its first start. "
+                "The stored member list applies, so an additional node needs --join"
+            )
         if hello.store != self.me.store:
             return (
                 f"{hello.node_id} uses {hello.store}, but {self.me.node_id} uses {self.me.store}: "
-                f"{REJECT_OTHER_STORE}"
+                f"{Rejection.OTHER_STORE}"
             )
         if hello.name not in self.addresses:
             # A node that knows no peers may have lost its disk, and with it the member list that
             # includes this peer.
             return (
-                None if hello.cluster and not self.known_peers else f"{hello.url} is not a member"
+                None
+                if hello.cluster and not self.known_peers
+                else f"{hello.url} {Rejection.NOT_A_MEMBER}"
             )
         address = self.addresses[hello.name]
         if hello.name in self._proxied or hello.url == address:
             latest_epoch = max(
                 self.known_peers.get(hello.name, 0), self._listener.latest_epoch(hello.name)
             )
-            return f"{hello.node_id} {REJECT_CLOCK_BEHIND}" if hello.epoch < latest_epoch else None
+            return (
+                f"{hello.node_id} {Rejection.CLOCK_BEHIND}" if hello.epoch < latest_epoch else None
+            )
         if hello.name in self.links.outgoing:  # Probably started from a copied data directory.
-            return f"{hello.node_id} {REJECT_DUPLICATE} {address}"
+            return f"{hello.node_id} {Rejection.DUPLICATE} {address}"
         self._record_move(hello.name, hello.url)
         return None
 
@@ -268,13 +299,9 @@ class Peers:
 
     # --- Connection callbacks ---
 
-    def _on_batch(self, link: PeerLink, messages: Sequence[WireMessage]) -> None:
-        self._listener.on_batch(link.hello, messages)
-
     def _on_up(self, link: PeerLink) -> None:
         name = link.key
-        self.store_mismatches.pop(name, None)
-        self.outdated.discard(name)
+        self._rejections.pop(name, None)
         if not link.is_outgoing:
             # An incoming connection shows that the peer is running.
             if self._unreachable.pop(name, None) is not None:
@@ -291,27 +318,22 @@ class Peers:
         if link.is_outgoing:
             self._listener.on_down(link.key)
 
-    def _on_rejected(self, name: str, reason: str) -> None:
-        if REJECT_DUPLICATE in reason:
-            url = reason.rpartition(" ")[2]
-            self._listener.on_conflict(
-                f"{self.me.node_id} is already running at {url}: this is a copy of its data"
-            )
-        elif reason == f"{self.me.node_id} {REJECT_CLOCK_BEHIND}" and name not in self.known_peers:
-            self._listener.on_conflict(reason)
-        elif REJECT_OTHER_STORE in reason:
-            self.store_mismatches[name] = reason
-        elif REJECT_OTHER_CLUSTER in reason:
-            self._listener.on_cluster_mismatch(name)
+    def _on_rejected(self, name: str, failure: LinkFailure) -> None:
+        self._rejections.setdefault(name, {})[failure.cause] = failure.text
+        match failure.cause:
+            case Rejection.DUPLICATE:
+                self._listener.on_conflict(f"{failure.text}: this is a copy of its data")
+            case Rejection.CLOCK_BEHIND if failure.is_from_peer and name not in self.known_peers:
+                self._listener.on_conflict(failure.text)
+            case Rejection.OTHER_CLUSTER:
+                self._listener.on_cluster_mismatch(self.addresses.get(name, name))
 
-    def _on_connect_failed(self, name: str, reason: str) -> None:
-        if reason == OUTDATED_PEER:
-            self.outdated.add(name)
+    def _on_connect_failed(self, name: str, failure: LinkFailure) -> None:
         self._mark_tried(name)
-        if self._unreachable.get(name) != reason:
-            self._unreachable[name] = reason
-            description = f"no connection to {self.addresses.get(name, name)} ({reason})"
-            self.on_unreachable(name, description)
+        if self._unreachable.get(name) != failure:
+            self._unreachable[name] = failure
+            description = f"no connection to {self.addresses.get(name, name)} ({failure.text})"
+            self._listener.on_unreachable(name, description)
 
     def _mark_tried(self, name: str) -> None:
         self._untried.discard(name)

@@ -314,6 +314,6 @@ async def test_writes_resume_after_a_takeover_on_a_congested_link(
     monkeypatch.setattr(Link, "send", send_unless_congested)
     async with nodes(3, tmp_path) as (first, second, third):
         await until(lambda: all(map(is_in_sync, (first, second, third))), "backups are in sync")
-        congested_links += first._member.require_node()._require_peers().links.outgoing.values()
+        congested_links += first._member.require_node().peers.links.outgoing.values()
         await third.stop()
         await second.set_many({f"key{number}": number for number in range(20)})

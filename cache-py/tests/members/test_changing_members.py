@@ -164,7 +164,7 @@ def test_copied_data_directory_is_rejected(
     workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_reports: bool
 ) -> None:
     """The reports identify a node by its ID. Without them, the member name reveals the copy."""
-    reason = "A copy of a data directory" if has_reports else "is already running at"
+    reason = "A copy of a data directory" if has_reports else "this is a copy of its data"
     if not has_reports:
         monkeypatch.setattr(
             "mesi_cache.transport.peers.PeerLinks",

@@ -37,6 +37,11 @@ class KeyCopy:
 
     # --- As a learner ---
 
+    @property
+    def sources(self) -> list[str]:
+        """The homes from which this member has requested a page that it has not stored yet."""
+        return list(self._cursors)
+
     def begin(self, step: Step) -> None:
         """Start to copy from every other home. Outdated keys must have been deleted."""
         homes = [home for home in self._view.homes if home != self._me]

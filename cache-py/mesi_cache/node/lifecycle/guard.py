@@ -14,6 +14,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum
+
+import msgspec
 
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
@@ -21,24 +24,31 @@ from mesi_cache.core.messages import MemberList
 from mesi_cache.core.near.messages import MAX_LEASE_MS
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
-from mesi_cache.node.lifecycle.proof import Holders, Proof
+from mesi_cache.node.lifecycle.proof import (
+    Holders,
+    Wait,
+    has_proof,
+    may_continue_empty,
+    must_all_wait,
+)
 from mesi_cache.node.lifecycle.repair import Repair
+from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.lifecycle.start_records import StartRecords
 from mesi_cache.storage.directory.members_file import is_initial_member
 from mesi_cache.storage.log.commit_log import wait_and_clear
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.tasks import BackgroundTasks
-from mesi_cache.transport.peers import PeerHello, Peers
-from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report, State
-from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from mesi_cache.transport.peers import PeerHello, Peers, Rejection
+from mesi_cache.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
+from mesi_cache.vendor.nodekit.peers.handshake import Cause
 
 RESPONSE_TIMEOUT_S = 2.0  # How long a starting member waits for a peer that is connected.
 POLL_INTERVAL_S = 0.2
 BUSY_POLL_INTERVAL_S = 0.05  # While the member is about to serve.
 
 
-class DirectoryGuard:
-    """The task that applies the lifecycle's state to a running member.
+class DirectoryGuard(OpenDirectoryFacts):
+    """The open form of the directory's facts, and the task that applies the resulting state.
 
     Attributes:
         is_held: Whether this object has suspended the core.
@@ -47,73 +57,129 @@ class DirectoryGuard:
 
     def __init__(
         self,
-        lifecycle: Lifecycle,
-        proof: Proof,
+        resources: MemberResources,
         machine: Machine,
         memory: MainMemory,
         driver: Driver,
         peers: Peers,
         conflicts: Conflicts,
     ) -> None:
-        self._lifecycle = lifecycle
-        self._proof = proof
+        self._resources = resources
+        self._lifecycle = resources.lifecycle
         self._machine = machine
         self._memory = memory
         self._driver = driver
         self._peers = peers
         self._conflicts = conflicts
-        self._tasks = BackgroundTasks("checking the data directory", driver.halt)
         self._repair = Repair(machine, memory, driver)
         self.start_records = StartRecords(memory.replication_file, peers, self._on_start_record)
         self._changed = asyncio.Event()
         self._started_ms = now_ms()
         self._was_interrupted = False  # Whether the core was running when it was last held.
         self._announced = Holders()
+        self._has_remnant = False  # The latest result of `_find_remnant`.
         self.is_held = True
         machine.suspend()
 
     def start(self) -> None:
         """Follow the lifecycle from now on."""
-        lifecycle, machine = self._lifecycle, self._machine
-        self._proof.own = lambda: Holders.of(
-            machine.settings.me,
-            machine.replication,
-            now_ms(),
-            is_waiting=self.is_held and self._must_wait,
-            lists_joined_member=self.is_held and self._lists_joined_member,
-        )
-        self._proof.members = lambda: machine.membership.members.participants
-        self._proof.is_waived = self._is_proof_waived
-        lifecycle.members, lifecycle.on_change = self._member_ids, self._on_change
-        lifecycle.refresh()
+        self._lifecycle.refresh()
         if self._memory.replication_file.was_salvaged:
             self._wait_for_unknown_leases()
-        if not self._peers.addresses and lifecycle.not_ready_reason is None:
+        if not self._peers.addresses and self._lifecycle.reason is None:
             self._release()
-        self._tasks.spawn(self._run())
-
-    async def stop(self) -> None:
-        """Cancel the work in progress."""
-        await self._tasks.stop()
+        self._driver.tasks.spawn(self._run())
 
     # --- Facts for the lifecycle ---
 
-    def _member_ids(self) -> list[str]:
+    def position(self) -> int:
+        """Return how far the durable data reaches."""
+        return self._memory.position()
+
+    def has_moved(self) -> bool:
+        """Count an emptied directory as moved too, because the node must create no file in it."""
+        return self._resources.data_dir.is_lock_lost()
+
+    def may_bootstrap(self) -> bool:
+        """Return whether the task has found no remnant of an earlier cluster."""
+        return not self._has_remnant
+
+    def detail(self) -> bytes:
+        """Report this member's view."""
+        return msgspec.msgpack.encode(self._holders())
+
+    def members(self) -> list[str]:
+        """Return the `--id` of each member."""
         names = self._machine.membership.members.names
         if len(names) == 1:
             return []  # A cluster ID would keep a corrected `--peers` from taking effect.
         ids = [self._machine.names.get(name, "") for name in names]
         return ids if all(ids) else sorted({*ids, *self._lifecycle.record.sightings})
 
+    def find_missing_proof(self, peers: Sequence[Report]) -> Wait | None:
+        """Require that the other members have all keys, unless nothing can be lost."""
+        if has_proof(self._holders(), peers) or self._is_proof_waived(peers):
+            return None
+        if self._peers.urls_with_other_list:
+            return self.classify_mismatch()
+        return Wait.SEVERAL_EMPTIED if self._must_all_wait(peers) else Wait.NO_OTHER_COPY
+
+    def repair_status(self) -> Reason | Wait:
+        """Report a copy only while a connected peer still has pages for this member."""
+        machine, peers = self._machine, self._peers
+        sources = {*machine.replication.copy.sources, *machine.membership.pending_sources}
+        if sources & peers.connected and not self.is_held:
+            return Reason.COPYING
+        return self.classify_mismatch() if peers.urls_with_other_list else Reason.AWAITING_COPY
+
+    def explain(self, reason: Enum) -> str:
+        """Return the message for a member of `Wait`."""
+        return Wait(reason).describe(self._resources.config, *self._peers.urls_with_other_list[:1])
+
+    def classify_mismatch(self) -> Wait:
+        """Return the reason to show if a peer has another member list."""
+        # A cluster gets its ID once all members have met, so only then are all of their IDs known.
+        lists = [peer.members for peer in self._lifecycle.running_peers() if peer.cluster_id]
+        is_unlisted = any(self._resources.config.node_id not in members for members in lists)
+        return Wait.NOT_A_MEMBER if is_unlisted else Wait.OTHER_MEMBER_LIST
+
+    def _holders(self) -> Holders:
+        me, replication, at_ms = self._machine.settings.me, self._machine.replication, now_ms()
+        view, others = replication.view, {*self._machine.membership.members.names} - {me}
+        is_complete = (
+            replication.is_running
+            and view.has_backups
+            and at_ms < replication.lease_until_ms
+            and {*view.homes} <= {*view.running}
+            and not replication.damaged_homes(at_ms)
+        )
+        return Holders(
+            me,
+            view.has_backups,
+            homes=view.homes if is_complete else (),
+            is_waiting=self.is_held and self._must_wait,
+            lists_joined_member=self.is_held and not all(map(is_initial_member, others)),
+            is_catching_up=replication.is_in_view and me not in view.homes,
+        )
+
+    def _must_all_wait(self, peers: Sequence[Report]) -> bool:
+        members = self._machine.membership.members.participants
+        return must_all_wait(self._holders(), self._lifecycle.condition, members, peers)
+
+    def _may_continue_empty(self, peers: Sequence[Report]) -> bool:
+        return may_continue_empty(
+            self._resources.config, self._holders(), peers, is_embedded=self._resources.is_embedded
+        )
+
     def find_store_mismatch(self) -> str | None:
         """Describe a peer with another kind of store, unless a peer with data has this kind."""
-        if not self._peers.store_mismatches:
+        if not (mismatches := self._peers.describe_rejections(Rejection.OTHER_STORE)):
             return None
         peers = self._lifecycle.running_peers()
         empty = {Holders.from_report(p).name for p in peers if p.condition is Condition.EMPTY}
         # Only nodes with the same kind of store are connected.
         is_confirmed = not empty.issuperset(self._peers.connected)
-        return None if is_confirmed else min(self._peers.store_mismatches.values())
+        return None if is_confirmed else min(mismatches)
 
     def _is_proof_waived(self, peers: Sequence[Report]) -> bool:
         condition = self._lifecycle.condition
@@ -124,7 +190,7 @@ class DirectoryGuard:
         if self.find_store_mismatch():
             return False  # This node's `--store` does not show where the cluster's values are.
         return self._is_newcomer or (
-            condition is not Condition.INCOMPLETE and self._proof.may_continue_empty(peers)
+            condition is not Condition.INCOMPLETE and self._may_continue_empty(peers)
         )
 
     @property
@@ -133,17 +199,12 @@ class DirectoryGuard:
         is_empty = self._lifecycle.condition is Condition.EMPTY
         return is_empty and not is_initial_member(self._machine.settings.me)
 
-    @property
-    def _lists_joined_member(self) -> bool:
-        names = {*self._machine.membership.members.names} - {self._machine.settings.me}
-        return not all(map(is_initial_member, names))
-
-    def _may_bootstrap(self) -> bool:
-        """Return False if a remnant of an earlier cluster would keep a new one from serving."""
-        if self._peers.outdated:  # It sends no report, but may have the cluster's data.
-            return False
+    def _find_remnant(self) -> bool:
+        """Return whether a remnant of an earlier cluster would keep a new one from serving."""
+        if self._peers.describe_rejections(Cause.OUTDATED_PEER):
+            return True  # That peer sends no report, but may have the cluster's data.
         # A new cluster would inherit the list, and wait for a member that has lost its name.
-        return not self._proof.own().lists_joined_member and not any(
+        return self._holders().lists_joined_member or any(
             peer.condition is Condition.INCOMPLETE
             or (peer.condition is Condition.EMPTY and Holders.from_report(peer).lists_joined_member)
             for peer in self._lifecycle.running_peers()
@@ -174,7 +235,7 @@ class DirectoryGuard:
         elif replication.can_serve_as_home(now_ms()):
             # Members that are down may know this one with its real directory.
             is_founder = condition is Condition.EMPTY and not (
-                self._is_newcomer or self._proof.may_continue_empty(())
+                self._is_newcomer or self._may_continue_empty(())
             )
             (lifecycle.bootstrap if is_founder else lifecycle.update)(
                 self._report(Condition.INTACT)
@@ -196,7 +257,7 @@ class DirectoryGuard:
             self._lifecycle.update(self._report(Condition.OUTDATED, problem))
         self._changed.set()
 
-    def _on_change(self) -> None:
+    def on_change(self) -> None:
         """Hold the member before it handles any message of the peer that has caused the change."""
         lifecycle = self._lifecycle
         is_claimed = lifecycle.condition is Condition.EMPTY and not (
@@ -232,7 +293,10 @@ class DirectoryGuard:
             lifecycle.state is not State.REPAIRING or may_have_stale_copies
         )
         reason = lifecycle.not_ready_reason if is_blocked else None
-        reason = reason or self._proof.describe_cluster_wait(lifecycle.running_peers())
+        if reason is None and self._must_all_wait(lifecycle.running_peers()):
+            is_rejected = self._peers.urls_with_other_list
+            wait = self.classify_mismatch() if is_rejected else Wait.SEVERAL_EMPTIED
+            reason = self.explain(wait) + lifecycle.fresh_start
         self._conflicts.set_lasting(reason)
 
     def _release(self) -> None:
@@ -256,7 +320,7 @@ class DirectoryGuard:
                 while not self.start_records.has_all_records:
                     await wait_and_clear(self._changed, BUSY_POLL_INTERVAL_S)
         while True:
-            lifecycle.may_bootstrap = self._may_bootstrap()
+            self._has_remnant = self._find_remnant()
             self.update_condition()
             if lifecycle.state is not State.SERVING:
                 lifecycle.refresh()
@@ -283,7 +347,10 @@ class DirectoryGuard:
 
     async def _give_up_data(self) -> None:
         lifecycle = self._lifecycle
-        condition, has_backups = lifecycle.condition, self._proof.exists(lifecycle.running_peers())
+        condition, has_backups = (
+            lifecycle.condition,
+            has_proof(self._holders(), lifecycle.running_peers()),
+        )
         problem = self._memory.damage or f"The data directory was {condition}"
         self._hold()
         if self._memory.damage:
@@ -297,7 +364,7 @@ class DirectoryGuard:
 
     def _exchange_facts(self) -> None:
         """Send a changed proof to the peers, and pass the peers that wait on to the core."""
-        if (holders := self._proof.own()) != self._announced:
+        if (holders := self._holders()) != self._announced:
             self._announced = holders
             self._lifecycle.announce()
         impaired, held = dict[str, str](), dict[str, str]()

@@ -9,17 +9,50 @@ that a home runs on an old copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
+from enum import Enum
 
 import msgspec
 
 from mesi_cache.config import Config
-from mesi_cache.core.replication.controller import Replication
 from mesi_cache.core.replication.view import MIN_MEMBERS
 from mesi_cache.storage.integrity.damage import EPHEMERAL_DISKS, START_NEW_CLUSTER, describe_remedy
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Report
 
 _EMPTIED = (Condition.EMPTY, Condition.INCOMPLETE)
+
+
+class Wait(Enum):
+    """The cache's own reasons not to serve. A value is the template of the message."""
+
+    NO_OTHER_COPY = "{remedy}"
+    SEVERAL_EMPTIED = (
+        "Several members lack their data, so all nodes wait. Check --data_dir, put the original "
+        "files back, and start the other members{new_cluster}"
+    )
+    # Unlike nodekit's reason of this name, the remedy needs an empty directory. The node has
+    # already stored its own `--peers`, and would therefore ignore `--join`.
+    NOT_A_MEMBER = (
+        "The running cluster does not list {config.node_id}, and its stored member list applies "
+        "instead of --peers. To add this node, stop it, move {config.data_dir} away, and start it "
+        "with --join={peer_url} instead of --peers"
+    )
+    OTHER_MEMBER_LIST = (
+        "This node's member list differs from the one that {peer_url} has stored. Restart the node "
+        "that is wrong with the cluster's original --peers, and if that is not enough, with a new "
+        "data directory too. An additional node needs --join instead"
+    )
+
+    def describe(self, config: Config, peer_url: str = "") -> str:
+        """Return the message. `peer_url` is that of a node with another member list."""
+        # On a loopback address, `fresh_start` gives this advice.
+        new_cluster = f". If no copy is left, {START_NEW_CLUSTER}. {EPHEMERAL_DISKS}"
+        return self.value.format(
+            config=config,
+            peer_url=peer_url,
+            remedy=describe_remedy(config),
+            new_cluster="" if config.addr.is_loopback else new_cluster,
+        )
 
 
 class Holders(msgspec.Struct, frozen=True):
@@ -42,29 +75,6 @@ class Holders(msgspec.Struct, frozen=True):
     is_catching_up: bool = False
 
     @classmethod
-    def of(
-        cls,
-        name: str,
-        replication: Replication,
-        now_ms: float,
-        *,
-        is_waiting: bool,
-        lists_joined_member: bool,
-    ) -> Holders:
-        """Describe the view of a running member."""
-        view = replication.view
-        is_complete = (
-            replication.is_running
-            and view.has_backups
-            and now_ms < replication.lease_until_ms
-            and {*view.homes} <= {*view.running}
-            and not replication.damaged_homes(now_ms)
-        )
-        homes = view.homes if is_complete else ()
-        is_catching_up = replication.is_in_view and name not in view.homes
-        return cls(name, view.has_backups, homes, is_waiting, lists_joined_member, is_catching_up)
-
-    @classmethod
     def from_report(cls, report: Report) -> Holders:
         """Decode a peer's detail. An invalid one proves nothing."""
         try:
@@ -73,77 +83,45 @@ class Holders(msgspec.Struct, frozen=True):
             return cls()
 
 
-class Proof:
-    """The rule for a repair. The gate and the guard supply its local facts.
+def has_proof(own: Holders, peers: Sequence[Report]) -> bool:
+    """Return whether this member or one of `peers` knows that other members have all keys."""
+    witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
+    home_sets = [{*each.homes} for each in (own, *witnesses) if each.homes]
+    # A lost disk can change this member's name, but no running peer has its former one.
+    current_peers = {witness.name for witness in witnesses} - {own.name}
+    return any(homes <= current_peers for homes in home_sets)
 
-    Attributes:
-        own: Returns what this member knows itself.
-        condition: Returns the condition of this member's directory.
-        members: Returns the names of the members, or none while they are not known.
-        is_waived: Takes the peers' reports, and returns whether the repair needs no further proof.
+
+def must_all_wait(
+    own: Holders, condition: Condition, members: Collection[str], peers: Sequence[Report]
+) -> bool:
+    """Return whether a directory was emptied before another member had copied its keys.
+
+    Some keys are then unavailable until an operator acts. Members that still have other keys wait
+    too, so that a cache whose directories were emptied in turn is never half up.
     """
+    nodes = [(own, condition), *((Holders.from_report(peer), peer.condition) for peer in peers)]
+    lacking_count = sum(node.is_catching_up or each in _EMPTIED for node, each in nodes)
+    # A node that had joined returns with a new name, and waits until its old one is removed.
+    is_emptied_waiting = any(
+        each in _EMPTIED and (node.is_waiting or node.name not in members) for node, each in nodes
+    )
+    is_affected = own.has_backups or condition is not Condition.INTACT
+    has_all_keys = any(node.homes for node, _ in nodes)
+    return lacking_count >= 2 and is_emptied_waiting and is_affected and not has_all_keys
 
-    def __init__(self, config: Config, *, is_embedded: bool) -> None:
-        self._config = config
-        self._is_embedded = is_embedded
-        self.own: Callable[[], Holders] = Holders
-        self.condition: Callable[[], Condition] = lambda: Condition.UNREADABLE
-        self.members: Callable[[], Collection[str]] = tuple
-        self.is_waived: Callable[[Sequence[Report]], bool] = lambda _: False
 
-    def exists(self, peers: Sequence[Report]) -> bool:
-        """Return whether this member or one of `peers` knows that other members have all keys."""
-        own = self.own()
-        witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
-        home_sets = [{*each.homes} for each in (own, *witnesses) if each.homes]
-        # A lost disk can change this member's name, but no running peer has its former one.
-        current_peers = {witness.name for witness in witnesses} - {own.name}
-        return any(homes <= current_peers for homes in home_sets)
+def may_continue_empty(
+    config: Config, own: Holders, peers: Sequence[Report], *, is_embedded: bool
+) -> bool:
+    """Return whether the node may replace an empty or outdated directory without any copy.
 
-    def find_missing(self, peers: Sequence[Report]) -> str | None:
-        """Implement nodekit's `FindMissingProof`."""
-        if self.exists(peers) or self.is_waived(peers):
-            return None
-        return self.describe_cluster_wait(peers) or describe_remedy(self._config.data_dir)
-
-    def describe_cluster_wait(self, peers: Sequence[Report]) -> str | None:
-        """Return the remedy if a directory was emptied before another member had copied its keys.
-
-        Some keys are then unavailable until an operator acts. Members that still have other keys
-        wait too, so that a cache whose directories were emptied in turn is never half up.
-        """
-        own, condition, members = self.own(), self.condition(), self.members()
-        nodes = [(own, condition), *((Holders.from_report(peer), peer.condition) for peer in peers)]
-        lacking_count = sum(node.is_catching_up or each in _EMPTIED for node, each in nodes)
-        # A node that had joined returns with a new name, and waits until its old one is removed.
-        is_emptied_waiting = any(
-            each in _EMPTIED and (node.is_waiting or node.name not in members)
-            for node, each in nodes
-        )
-        is_affected = bool(members) and (own.has_backups or condition is not Condition.INTACT)
-        has_all_keys = any(node.homes for node, _ in nodes)
-        if lacking_count < 2 or has_all_keys or not (is_emptied_waiting and is_affected):
-            return None
-        return (
-            "Several members lack their data, so all nodes wait. Check --data_dir, put the "
-            "original files back, and start the other members. If no copy is left, "
-            f"{START_NEW_CLUSTER}. {EPHEMERAL_DISKS}"
-        )
-
-    def may_continue_empty(self, peers: Sequence[Report]) -> bool:
-        """Return whether the node may replace an empty or outdated directory without any copy.
-
-        With memory or an origin as the store, the values are not in the directory. An embedded node
-        has no operator, and without backups it has nothing to wait for.
-        """
-        config = self._config
-        if config.store == "memory" or config.has_origin:
-            return True
-        witnesses = [
-            Holders.from_report(peer) for peer in peers if peer.condition is Condition.INTACT
-        ]
-        if witnesses:
-            return self._is_embedded and not any(
-                each.has_backups for each in (self.own(), *witnesses)
-            )
-        return self._is_embedded and (config.copies == 1 or len(config.members) < MIN_MEMBERS)
+    With memory or an origin as the store, the values are not in the directory. An embedded node has
+    no operator, and without backups it has nothing to wait for.
+    """
+    if config.store == "memory" or config.has_origin:
+        return True
+    witnesses = [Holders.from_report(peer) for peer in peers if peer.condition is Condition.INTACT]
+    if witnesses:
+        return is_embedded and not any(each.has_backups for each in (own, *witnesses))
+    return is_embedded and (config.copies == 1 or len(config.members) < MIN_MEMBERS)

@@ -57,7 +57,7 @@ class Repair:
         if not has_backups and memory.position():  # A store in memory has no position.
             unaccepted_loss = (
                 f"{problem}, and this node has continued without the values that only its previous "
-                "directory had. To clear this warning, run `mesi-cache doctor --accept_data_loss`"
+                "directory had"
             )
         epoch = self._machine.epoch
         await memory.replication_file.update(

@@ -4,22 +4,31 @@ from __future__ import annotations
 
 import logging
 import socket
+from collections.abc import Sequence
+from enum import Enum
 from pathlib import Path
 
 import msgspec
 
-from mesi_cache.config import Config, ConfigError
+from mesi_cache.config import Config
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
-from mesi_cache.node.lifecycle.proof import Holders, Proof
+from mesi_cache.node.lifecycle.proof import Holders, Wait, has_proof
 from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory, open_directory
 from mesi_cache.storage.directory.members_file import fingerprint, membership_file, own_name
 from mesi_cache.storage.directory.ownership import give_files_to_owner, has_node_files
-from mesi_cache.storage.integrity.damage import ACCEPT_LOSS_FILE, DamageError, describe_remedy
+from mesi_cache.storage.integrity.damage import (
+    ACCEPT_LOSS_FILE,
+    DamageError,
+    describe_remedy,
+    fresh_start,
+)
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.integrity.salvage import discard_data, salvage
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
+from mesi_cache.vendor.nodekit.lifecycle.directory import DirectoryFacts
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import is_busy
-from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
+from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.lifecycle.record import Record, accept_loss, read_record
 from mesi_cache.vendor.nodekit.system import files
@@ -29,8 +38,10 @@ log = logging.getLogger(__name__)
 SERVICE = "mesi_cache"
 
 
-class MemberResources:
-    """The socket, the data directory and the storage of a member. All methods block on disk I/O.
+class MemberResources(DirectoryFacts):
+    """The socket, the data directory and the storage of a member.
+
+    This is the closed form of the directory's facts, and `DirectoryGuard` is the open one.
 
     Attributes:
         contents: The result of the latest inspection. None before it, and once `memory` is open.
@@ -43,24 +54,48 @@ class MemberResources:
     def __init__(self, config: Config, listener: socket.socket, *, is_embedded: bool) -> None:
         self.config = config
         self.listener = listener
-        self._is_embedded = is_embedded
+        self.is_embedded = is_embedded
         self.contents: Contents | None = None
         self.memory: MainMemory | None = None
         self._repair_report = ""
-        self.proof = proof = Proof(config, is_embedded=is_embedded)
+        self._name = ""  # The member name, which the first inspection determines.
         self.lifecycle = Lifecycle(
             config.data_dir,
             SERVICE,
             config.node_id,
-            find_missing_proof=proof.find_missing,
+            self,
+            fresh_start=fresh_start(config),
             require_prepared=config.require_prepared_dir,
             sights_while_empty=False,
         )
-        proof.condition = lambda: self.lifecycle.condition
-        self.lifecycle.detail = lambda: msgspec.msgpack.encode(proof.own())
         if config.require_prepared_dir and not has_node_files(config.data_dir):
             self.lifecycle.load(Inspection(Condition.EMPTY))  # Refuse before a file is created.
         self.data_dir = _lock_directory(config)
+
+    # --- Facts for the lifecycle ---
+
+    def detail(self) -> bytes:
+        """Report only the member's name, because a closed directory has no view."""
+        return msgspec.msgpack.encode(Holders(self._name))
+
+    def find_missing_proof(self, peers: Sequence[Report]) -> Wait | None:
+        """Require a peer's view in which the other members have all keys."""
+        return None if has_proof(Holders(self._name), peers) else Wait.NO_OTHER_COPY
+
+    def explain(self, reason: Enum) -> str:
+        """Return the message for a member of `Wait`."""
+        return Wait(reason).describe(self.config)
+
+    def peer_urls(self) -> list[str]:
+        """Return the URLs of the other members, according to the intact files and the flags."""
+        config, membership = self.config, self.contents.membership if self.contents else None
+        addresses = membership.addresses if membership else {}
+        stored_urls = [url for name, url in addresses.items() if name != self._name]
+        return sorted(
+            {config.dial.get(url, url) for url in (*stored_urls, *config.peers, *config.join)}
+        )
+
+    # --- Steps of a start, which block on disk I/O ---
 
     def open_if_usable(self) -> None:
         """Inspect the directory, and open the storage unless the node must wait at the gate."""
@@ -68,7 +103,7 @@ class MemberResources:
             self.lifecycle.load(self.inspect())
         except OSError as e:
             # The program of an embedded node decides whether to try again.
-            if self._is_embedded or not is_busy(e, Path(e.filename) if e.filename else None):
+            if self.is_embedded or not is_busy(e, Path(e.filename) if e.filename else None):
                 raise
             return
         if self.lifecycle.condition is not Condition.DAMAGED:
@@ -86,11 +121,10 @@ class MemberResources:
         contents = inspect_for(config)
         if (config.data_dir / ACCEPT_LOSS_FILE).exists():
             contents = self._accept_loss(contents)
-        self.contents, name = contents, own_name(config, contents.membership)
-        self.proof.own = lambda: Holders(name)
+        self.contents, self._name = contents, own_name(config, contents.membership)
         inspection = contents.inspection
         if inspection.condition is Condition.DAMAGED and not _may_have_backups(config, contents):
-            raise ConfigError(f"{inspection.problem}. {describe_remedy(config.data_dir)}")
+            raise DirectoryError(f"{inspection.problem}. {describe_remedy(config)}")
         return inspection
 
     def _accept_loss(self, contents: Contents) -> Contents:

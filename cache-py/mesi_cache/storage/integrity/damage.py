@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from mesi_cache.config import Config
 from mesi_cache.storage.directory.ownership import give_files_to_owner
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside as move_aside
+from mesi_cache.vendor.nodekit.system import remedies
 
 ACCEPT_LOSS_FILE = "accept-data-loss"  # An operator creates it in the data directory.
 START_NEW_CLUSTER = (
@@ -14,6 +16,8 @@ START_NEW_CLUSTER = (
     "members in --peers and without --join"
 )
 EPHEMERAL_DISKS = "On ephemeral disks, use --store=memory"
+# Release 0.5.0 stored this incomplete command together with the description of a loss.
+_STORED_REMEDY = ". To clear this warning, run `mesi-cache doctor --accept_data_loss`"
 
 
 class DamageError(Exception):
@@ -35,14 +39,39 @@ def describe_damage(path: Path, problem: object) -> str:
     return f"{path} is damaged: {problem}"
 
 
-def describe_remedy(directory: Path) -> str:
+def describe_remedy(config: Config) -> str:
     """Return what an operator can do about data that no other member can replace."""
-    return (
+    remedy = (
         "No other member is known to have all of this node's keys. Check --data_dir and --store, "
         "put the original files back, and start the other members. If no copy is left, stop the "
-        f"node and run `mesi-cache doctor --data_dir {directory} --accept_data_loss`, or create "
-        f"the empty file {directory / ACCEPT_LOSS_FILE} and restart the node. {EPHEMERAL_DISKS}"
+        f"node and run {salvage_command(config.data_dir, config.store)}"
     )
+    for_containers = (
+        f", or create the empty file {config.data_dir / ACCEPT_LOSS_FILE} and restart the node. "
+        f"{EPHEMERAL_DISKS}"
+    )
+    return remedy if config.addr.is_loopback else remedy + for_containers
+
+
+def salvage_command(directory: Path, store: str) -> str:
+    """Return the command that accepts a loss. It omits an origin's URL, which may be a secret."""
+    options = ("--store", store) if store == "memory" or store.startswith("sqlite:") else ()
+    return remedies.command("doctor", "--data_dir", directory, *options, "--accept_data_loss")
+
+
+def describe_unaccepted_loss(loss: str, directory: Path, store: str) -> str:
+    """Return the warning for `StoredReplication.unaccepted_loss`, or "" if that is empty."""
+    return loss and (
+        f"{loss.removesuffix(_STORED_REMEDY)}. To clear this warning, stop the node and run "
+        f"{salvage_command(directory, store)}"
+    )
+
+
+def fresh_start(config: Config) -> str:
+    """Return the sentence with which each refusal ends on a loopback address, and otherwise ""."""
+    advice = remedies.fresh_start(config.data_dir, is_loopback=config.addr.is_loopback)
+    has_external_file = advice and config.store.startswith("sqlite:")
+    return f"{advice}, and the SQLite files of --store" if has_external_file else advice
 
 
 def set_database_aside(directory: Path, database: Path, other_files: Sequence[Path] = ()) -> str:

@@ -10,7 +10,11 @@ from msgspec.structs import replace
 from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.data_dir import Identity
 from mesi_cache.storage.directory.epoch_file import epoch_record_file
-from mesi_cache.storage.integrity.damage import START_NEW_CLUSTER, DamageError
+from mesi_cache.storage.integrity.damage import (
+    START_NEW_CLUSTER,
+    DamageError,
+    describe_unaccepted_loss,
+)
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.integrity.salvage import preview_salvage, salvage
 from mesi_cache.vendor.nodekit.lifecycle.doctor import Findings
@@ -49,7 +53,10 @@ def examine(directory: Path, store: str | None) -> Findings:
         # A single node and release 0.4.0 have only the fingerprint of their initial members.
         inspection = replace(inspection, cluster_id=contents.membership.cluster)
     if contents.replication and not inspection.problem:
-        inspection = replace(inspection, problem=contents.replication.unaccepted_loss)
+        warning = describe_unaccepted_loss(
+            contents.replication.unaccepted_loss, directory, store or ""
+        )
+        inspection = replace(inspection, problem=warning)
     return Findings(inspection, member, loss, _NEXT_STEPS.get(inspection.condition, ""))
 
 

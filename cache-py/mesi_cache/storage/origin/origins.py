@@ -29,7 +29,7 @@ from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, wrap_bytes
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.log_labels import redact_key_in_text
 from mesi_cache.storage.store import StoreUnavailableError
-from mesi_cache.vendor.nodekit.peers.resolver import new_connector
+from mesi_cache.vendor.nodekit.peers.resolver import LazySession
 
 TIMEOUT_S = 2.0
 MIN_BYTES_PER_S = 1 << 20  # The timeout of a write grows with its size at this rate.
@@ -140,7 +140,7 @@ class HttpOrigin:
     def __init__(self, url: str, max_bytes: int) -> None:
         self._url = url.rstrip("/")
         self._max_bytes = readable_bytes(max_bytes)
-        self._session: aiohttp.ClientSession | None = None
+        self._session = LazySession(limit=MAX_CONCURRENT_REQUESTS, auto_decompress=False)
         self._probed = False
         self._request_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
@@ -187,8 +187,7 @@ class HttpOrigin:
 
     async def stop(self) -> None:
         """Close the HTTP session."""
-        if self._session is not None:
-            await self._session.close()
+        await self._session.close()
 
     async def _call_with_timeout(
         self,
@@ -285,19 +284,15 @@ class HttpOrigin:
         body: bytes | None = None,
         extra_headers: dict[str, str] | None = None,
     ) -> Any:
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=new_connector(limit=MAX_CONCURRENT_REQUESTS),
-                auto_decompress=False,
-                cookie_jar=aiohttp.DummyCookieJar(),
-            )
         # Without `encoded=True`, aiohttp would decode escapes such as %2F.
         url = URL(f"{self._url}/{quote(key, safe='')}", encoded=True)
         # Disable compression, which could expand a small response beyond the size limit.
         headers = {"Accept-Encoding": "identity", **(extra_headers or {})}
         if body is not None:
             headers["Content-Type"] = "application/json"
-        return self._session.request(method, url, data=body, headers=headers, allow_redirects=False)
+        return self._session.get().request(
+            method, url, data=body, headers=headers, allow_redirects=False
+        )
 
 
 def _check_redirect(method: str, response: aiohttp.ClientResponse) -> None:

@@ -20,7 +20,7 @@ from mesi_cache.storage.store import (
     StoreUnavailableError,
     first_keys,
 )
-from mesi_cache.storage.tasks import BackgroundTasks
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 MAX_CONCURRENT_LOADS = 8  # A few loads are enough to hide a remote store's latency.
 LOAD_CHUNK_SIZE = 64

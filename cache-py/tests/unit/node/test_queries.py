@@ -12,7 +12,7 @@ from mesi_cache.transport.wire import KeysResponse, VerifyRequest, VerifyRespons
 def connected_queries() -> tuple[Queries, Mock]:
     peers = Mock()
     peers.links.outgoing = {"b": None, "c": None}
-    return Queries("a", lambda: peers, Mock()), peers
+    return Queries("a", peers, Mock()), peers
 
 
 async def test_repeated_queries_do_not_pile_up() -> None:
