@@ -8,6 +8,14 @@ MOVED_MODULES = {
     "library": ["embedded"],
     "library.cache_node": ["embedded.cache_node"],
     "node.tasks": ["vendor.nodekit.system.tasks"],
+    "storage.tasks": ["vendor.nodekit.system.tasks"],
+    "storage.integrity.file_watch": ["storage.integrity.scan"],
+    "core.near.loan": ["core.near.lender"],
+    "node.lifecycle.gate": ["node.member"],
+    "node.lifecycle.legacy_starts": ["node.lifecycle.start_records"],
+    "node.peer_dispatch": ["node.node"],
+    "node.settings": ["node.node"],
+    "node.watchers": ["node.executor"],
 }
 
 alias_modules("mesi_cache", MOVED_MODULES)

@@ -1,7 +1,7 @@
 """The standalone server, which runs one node until it receives SIGTERM or Ctrl-C.
 
 The node shuts down within five seconds. A startup error prints one line to stderr and exits with
-status 2.
+status 2. `Member.start` has the order of a start, which embedded nodes share.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
         halted.set()
         stop.set()
 
-    member = Member(resources, halt, max_connections=max_connections, offload_parsing=True)
+    member = Member(resources, halt, max_connections=max_connections)
     if (node := await member.start(stop)) is not None:
         process.tune_garbage_collector()
         health_log = HealthLog(node.not_ready_reason, node.warnings)

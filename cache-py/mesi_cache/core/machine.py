@@ -326,6 +326,10 @@ class Machine:
             and step.now_ms >= self.directory.grants_from_ms
         )
 
+    def id_of(self, member: str) -> str:
+        """Return a member's `--id`, or its name if this node has not met it."""
+        return self.names.get(member, member)
+
     @property
     def is_copying_keys(self) -> bool:
         """Whether this member may be exporting or importing pages of keys.

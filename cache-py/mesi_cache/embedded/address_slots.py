@@ -27,7 +27,7 @@ from mesi_cache.embedded.address_list import (
     has_local_data,
     startup_configs,
 )
-from mesi_cache.embedded.background_start import BackgroundStart
+from mesi_cache.embedded.background_start import HostedMember
 from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open_resources
 from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.node.lifecycle.resources import MemberResources
@@ -131,37 +131,18 @@ async def _request_release(slot: Config) -> None:
         log.debug("%s: %s", slot.url, e)
 
 
-class _StandIn:
+class _StandIn(HostedMember):
     """A member that serves a vacant slot until a worker requests it."""
 
-    def __init__(self, resources: MemberResources) -> None:
-        self.resources = resources
+    def __init__(self, resources: MemberResources, hosted_by: str) -> None:
         self.release_requested = asyncio.Event()
-        self._member: Member | None = None
-        self._background_start: BackgroundStart | None = None  # Only with a damaged directory.
-
-    async def start(self, hosted_by: str) -> None:
-        route = Route("POST", RELEASE_PATH, self._handle_release, "", None)
-        self._member = Member(
-            self.resources,
+        super().__init__(
+            resources,
             self.release_requested.set,
-            transition_log_level=logging.DEBUG,
-            routes=[route],
+            routes=[Route("POST", RELEASE_PATH, self._handle_release, "", None)],
             expect_replacement=True,
             hosted_by=hosted_by,
         )
-        if self.resources.memory is not None:
-            await self._member.start(asyncio.Event())
-        else:
-            self._background_start = BackgroundStart(
-                self._member, lambda: None, self.release_requested.set
-            )
-
-    async def stop(self) -> None:
-        if self._background_start is not None:
-            await self._background_start.stop()
-        if self._member is not None:
-            await self._member.stop()
 
     def _handle_release(self, request: Request) -> None:
         check_secret(request, self.resources.config.cluster_secret)
@@ -265,7 +246,7 @@ class StandIns:
         return [slot for slot in slots if slot.url in self._by_url or has_local_data(slot)]
 
     async def _release(self, stand_in: _StandIn) -> None:
-        del self._by_url[stand_in.resources.config.url]
+        del self._by_url[stand_in.url]
         self._releasing = asyncio.ensure_future(_close(stand_in))
         await asyncio.shield(self._releasing)
 
@@ -273,14 +254,18 @@ class StandIns:
         try:
             configs = await asyncio.to_thread(_prepare_slots, self._slots)
             config = next((candidate for candidate in configs if candidate.url == slot.url), slot)
-            stand_in = _StandIn(await _open(config))
+            resources = await _open(config)
         except SlotInUseError as e:
             log.debug("%s", e)  # Another process claimed the slot first.
             return
-        self._by_url[slot.url] = stand_in
+        try:
+            stand_in = self._by_url[slot.url] = _StandIn(resources, self._member.url)
+        except Exception:  # A certificate or the tokens file has become unreadable.
+            await asyncio.to_thread(close_resources, resources)
+            raise
         log.info("no process is serving %s: standing in until a worker claims it", slot.url)
         try:
-            await stand_in.start(self._member.url)
+            await stand_in.launch()
         except Exception:
             await self._release(stand_in)
             raise

@@ -12,29 +12,34 @@ from mesi_cache.node.member import Member
 log = logging.getLogger(__name__)
 
 
-class BackgroundStart:
-    """A task that runs `Member.start`, and then calls `on_started` or `on_failure`."""
+class HostedMember(Member):
+    """A member in another program's process, which waits for a repair in a background task."""
 
-    def __init__(
-        self, member: Member, on_started: Callable[[], None], on_failure: Callable[[], None]
-    ) -> None:
-        self._member = member
-        self._stop_event = asyncio.Event()
-        self._task = asyncio.create_task(self._run(on_started, on_failure))
+    # That task and the event that ends it. None unless the directory was damaged at the start.
+    _waiting: tuple[asyncio.Task[None], asyncio.Event] | None = None
 
-    async def _run(self, on_started: Callable[[], None], on_failure: Callable[[], None]) -> None:
-        try:
-            await self._member.start(self._stop_event)
-        except Exception as e:  # No caller is left to receive the error.
-            log.error(
-                "cannot start %s: %s", self._member.url, e, exc_info=not isinstance(e, ConfigError)
-            )
-            on_failure()
+    async def launch(self, on_repaired: Callable[[], None] = lambda: None) -> None:
+        """Start the member. If it has to wait, return now and call `on_repaired` once it serves."""
+        stop_event = asyncio.Event()
+        if self.resources.memory is not None:
+            await self.start(stop_event)
         else:
-            if not self._stop_event.is_set():
-                on_started()
+            self._waiting = asyncio.create_task(self._wait(stop_event, on_repaired)), stop_event
 
-    async def stop(self) -> None:
-        """End the wait. Canceling the task instead could leave a thread that opens the files."""
-        self._stop_event.set()
-        await self._task
+    async def _wait(self, stop_event: asyncio.Event, on_repaired: Callable[[], None]) -> None:
+        try:
+            await self.start(stop_event)
+        except Exception as e:  # No caller is left to receive the error.
+            log.error("cannot start %s: %s", self.url, e, exc_info=not isinstance(e, ConfigError))
+            self._on_halt()
+        else:
+            if not stop_event.is_set():
+                on_repaired()
+
+    async def stop(self, linger_s: float = 0.0) -> None:
+        """End any wait first. Canceling its task could leave a thread that opens the files."""
+        if self._waiting is not None:
+            task, stop_event = self._waiting
+            stop_event.set()
+            await task
+        await super().stop(linger_s)

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
-from mesi_cache.embedded.background_start import BackgroundStart
+from mesi_cache.embedded.background_start import HostedMember
 from mesi_cache.embedded.fork_guard import close_resources
 from mesi_cache.embedded.host_loop import HostLoop, running_members
 from mesi_cache.embedded.slot_check import SlotCheck
@@ -26,6 +26,7 @@ from mesi_cache.node import NodeDriver
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, SlotInUseError
 from mesi_cache.vendor.nodekit.client.runtime import forking
+from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
@@ -68,11 +69,9 @@ class EmbeddedMember:
         self._slots = slots
         self._config_for = config_for
         self._on_change = on_change
-        self._resources: MemberResources | None = None
         self._member: Member | None = None
-        self._background_start: BackgroundStart | None = None  # Only with a damaged directory.
         self._stand_ins: StandIns | None = None
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks(_log_task_failure)
         self._ready = asyncio.Event()
         self.halted = False
         self._not_running_reason = "it has not been started"
@@ -81,7 +80,7 @@ class EmbeddedMember:
     @property
     def config(self) -> Config:
         """The configuration of the claimed slot, or else of the first one."""
-        return self._resources.config if self._resources is not None else self._slots[0]
+        return self._member.resources.config if self._member is not None else self._slots[0]
 
     @property
     def is_worker_pool(self) -> bool:
@@ -120,7 +119,7 @@ class EmbeddedMember:
                     raise type(e)(f"{e} ({_HELD_LOCALLY})") from None
                 raise
             self._not_running_reason = "no address is free: list one address for each process"
-            self._spawn(self._claim_in_background(check))
+            self._tasks.spawn(self._claim_in_background(check))
         except BaseException:
             self.host = None
             raise
@@ -162,42 +161,30 @@ class EmbeddedMember:
 
     async def _serve(self, resources: MemberResources) -> None:
         try:
-            # Log line transitions at DEBUG, to keep them out of the host program's INFO log.
-            shares_addresses = self._config_for is not None
-            member = Member(
-                resources,
-                self._halt,
-                transition_log_level=logging.DEBUG,
-                expect_replacement=shares_addresses,
+            member = HostedMember(
+                resources, self._halt, expect_replacement=self._config_for is not None
             )
-            if resources.memory is not None:
-                await member.start(asyncio.Event())
+            await member.launch(self._publish_node)
         except BaseException:
             await resources.lifecycle.close()
             await asyncio.to_thread(close_resources, resources)
             raise
         if member.node is not None:
             await _wait_until_joined(member.node)
-        self._resources, self._member, self.halted = resources, member, False
+        self._member, self.halted = member, False
         if member.node is not None:
             self._publish_node()
         else:  # The stand-ins must start meanwhile, because the repair needs their keys.
             self._not_running_reason = resources.lifecycle.not_ready_reason or "starting"
-            self._background_start = BackgroundStart(member, self._publish_node, self._halt)
         if self._config_for is not None:
             self._stand_ins = StandIns(self._slots, self._config_for, member)
-            self._spawn(self._stand_ins.watch())
+            self._tasks.spawn(self._stand_ins.watch())
 
     def _publish_node(self) -> None:
         if self._member is not None:
             self.node = self._member.node
             self._ready.set()
             self._on_change()
-
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(coroutine)
-        task.add_done_callback(_log_task_failure)
-        self._tasks.append(task)
 
     # --- Access to the node ---
 
@@ -211,7 +198,7 @@ class EmbeddedMember:
         forking.check()
         if self.halted:
             raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
-        if self.node is None and self._background_start is not None:
+        if self.node is None and self._member is not None:  # It waits for a repair.
             raise CacheUnavailable(Unavailable(True, self._not_running_reason), self.config.url)
         if self.node is None:
             reason = (
@@ -222,7 +209,7 @@ class EmbeddedMember:
 
     async def wait_for_node(self) -> NodeDriver:
         """Return the node like `require_node`, but first wait for a slot if necessary."""
-        if self.node is None and (self._tasks or self._background_start):
+        if self.node is None and (self._tasks.running or self._member is not None):
             try:
                 async with asyncio.timeout(READY_TIMEOUT_S):
                     await self._ready.wait()
@@ -275,7 +262,6 @@ class EmbeddedMember:
             await host.call(self.stop)
             return
         member, stand_ins, tasks = self._member, self._stand_ins, self._tasks
-        background_start = self._background_start
         resources = self._detach("it has been stopped")
         try:
             if host.has_ended():
@@ -284,11 +270,7 @@ class EmbeddedMember:
                     "wait for its leases"
                 )
                 return
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            if background_start is not None:
-                await background_start.stop()
+            await tasks.stop()
             stopping = [item.stop() for item in (member, stand_ins) if item is not None]
             await asyncio.gather(*stopping)
         finally:
@@ -298,16 +280,16 @@ class EmbeddedMember:
     def after_fork(self) -> None:
         """Detach from the node, which keeps running in the parent process."""
         # Their finalizers must not run here.
-        forking.abandon((self._member, self._stand_ins, self._background_start))
+        forking.abandon((self._member, self._stand_ins))
         self._detach("it runs in the process that this one was forked from")
 
     def _detach(self, reason: str) -> list[MemberResources]:
         """Stop serving from the node, and return the resources that must still be closed."""
-        resources = [self._resources] if self._resources is not None else []
+        resources = [self._member.resources] if self._member is not None else []
         if self._stand_ins is not None:
             resources += self._stand_ins.resources
-        self._resources = self._member = self.node = self.host = self._stand_ins = None
-        self._tasks, self._background_start = [], None
+        self._member = self.node = self.host = self._stand_ins = None
+        self._tasks = BackgroundTasks(_log_task_failure)
         self._ready = asyncio.Event()
         self._not_running_reason = reason
         self._on_change()
@@ -323,6 +305,5 @@ async def _wait_until_joined(node: NodeDriver) -> None:
         await asyncio.sleep(JOIN_TIMEOUT_S / 100)
 
 
-def _log_task_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("the cache node has stopped managing its addresses", exc_info=error)
+def _log_task_failure(error: BaseException) -> None:
+    log.error("the cache node has stopped managing its addresses", exc_info=error)

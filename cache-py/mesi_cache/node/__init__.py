@@ -1,10 +1,29 @@
 """The layer that connects the core to storage, peers and clients.
 
-Start with `executor.py`, which executes the core's effects, and `client_calls.py`, which starts
-reads and writes. `commit_queue.py` holds steps until the log is durable. `membership.py` executes
-joins and leaves, and `failover.py` stores views and copies keys. `inspection.py` and
-`cluster_view.py` serve the diagnostic routes and the dashboard. `node.py` connects all of this, and
-`member.py` adds the socket and the HTTP server.
+Read the modules in this order:
+
+    member.py            The order of a start, the socket and the HTTP server.
+    node.py              Connects the parts below, and handles the events of the peer connections.
+    client_calls.py      Starts reads and writes.
+    executor.py          Executes the core's effects.
+    commit_queue.py      Holds steps until the log is durable.
+    driver.py            The executor's interface to the background work.
+    lifecycle/           Decides whether the data directory may be used.
+    conflicts.py         Blocks calls while keys may have two homes.
+    failover.py          Stores views and copies keys.
+    membership.py        Executes joins and leaves.
+    exports.py           Suppresses repeated requests for keys.
+    queries.py           Requests to other members that get one response.
+    row_verification.py  Verifies all rows before a membership change.
+    disk_monitor.py      Withdraws a member whose disk is slow, full or damaged.
+    near_sessions.py     Serves the clients' near caches.
+    eviction.py          Enforces `--store_bytes`.
+    key_listing.py       Lists the cluster's keys for `clear`.
+    bulk_delete.py       Deletes the uncached ones among those keys.
+    backup_status.py     Describes the backups for `/members` and `/readyz`.
+    diagnostics.py       Serves `/status`, `/metrics`, `/lines` and `/directory`.
+    cluster_view.py      Collects the dashboard's data.
+    transition_log.py    Logs the transitions of lines.
 """
 
 from mesi_cache.node.node import NodeDriver

@@ -156,4 +156,4 @@ class BackupStatus:
         return [f"{cause}: some keys are unavailable" for cause in causes]
 
     def _node_ids(self, names: list[str]) -> str:
-        return ", ".join(sorted(self._machine.names.get(name, name) for name in names))
+        return ", ".join(sorted(self._machine.id_of(name) for name in names))

@@ -168,9 +168,9 @@ class ClusterView:
             peers.send(member, Watch())
         for member in [member for member in self._peer_stats if member not in peers.connected]:
             del self._peer_stats[member]
-        names = self._machine.names
         stats = {
-            names.get(member, member): peer_stats for member, peer_stats in self._peer_stats.items()
+            self._machine.id_of(member): peer_stats
+            for member, peer_stats in self._peer_stats.items()
         }
         stats[self._id] = self._collect_stats(self._local_sampler)
         return {"me": self._id, **asdict(self._members()), "figures": stats}
@@ -232,10 +232,7 @@ class ClusterView:
 
     async def copies(self, search: str, after: str) -> CopiesResponse:
         """Return a page of cached keys in alphabetical order, with their copies on all nodes."""
-        members, names = (
-            [self._machine.settings.me, *sorted(self._peers.connected)],
-            self._machine.names,
-        )
+        members = [self._machine.settings.me, *sorted(self._peers.connected)]
         request = LinesRequest(search, after, 0)
         results = await asyncio.gather(
             *(self._queries.send(name, request, LinesResponse, REPLY_TIMEOUT_S) for name in members)
@@ -249,7 +246,7 @@ class ClusterView:
                 key=key,
                 home=self._home_id(key),
                 copies={
-                    names.get(member, member): reply.lines[key]
+                    self._machine.id_of(member): reply.lines[key]
                     for member, reply in responses.items()
                     if key in reply.lines
                 },
@@ -260,7 +257,7 @@ class ClusterView:
             keys=rows,
             next=keys[MAX_KEYS - 1] if len(keys) > MAX_KEYS else None,
             total=sum(reply.home_key_count for reply in responses.values()),
-            answered=sorted(names.get(member, member) for member in responses),
+            answered=sorted(self._machine.id_of(member) for member in responses),
         )
 
     async def _find_lines(self, request: LinesRequest) -> LinesResponse:
@@ -284,7 +281,7 @@ class ClusterView:
 
     def _home_id(self, key: str) -> str:
         member = self._machine.placement.home(key)
-        return self._machine.names.get(member, member)
+        return self._machine.id_of(member)
 
 
 async def _in_chunks(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:

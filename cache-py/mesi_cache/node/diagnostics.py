@@ -7,7 +7,7 @@ from itertools import islice
 
 import msgspec
 
-from mesi_cache import __version__, metrics
+from mesi_cache import __version__
 from mesi_cache.api.cluster_responses import CachedLine, DirectoryResponse, Status, Transaction
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
@@ -24,6 +24,7 @@ from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import EntryRequest, EntryResponse
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks
 from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
@@ -82,14 +83,45 @@ class Diagnostics:
             comma = b","
         yield b"]%b}" % next_field
 
-    def metrics_json(self) -> dict[str, object]:
+    def metrics_json(self, peers: Peers) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
         usage, backups = self._memory.unsaved.usage, self._backup_status.state(now_ms())
-        states = {**owned, "S": len(lines) - sum(owned.values())}
-        return metrics.as_json(
-            self._metrics, self._machine.counts, len(lines), self._config.capacity, states
-        ) | {
+        counts, latency = self._machine.counts, self._metrics.latencies()
+        links, replication_count = peers.links, peers.replication_messages_sent
+        return {
+            "hits": counts.hits,
+            "misses": counts.misses,
+            "hit_ratio": round(counts.hits / max(1, counts.hits + counts.misses), 4),
+            "reads": counts.reads,
+            "writes": counts.writes,
+            "invalidations_sent": counts.invalidations_sent,
+            "invalidations_received": counts.invalidations_received,
+            "writebacks": counts.writebacks,
+            "evictions": counts.evictions,
+            "upgrades": counts.upgrades,
+            "coherence_messages": links.messages_sent - replication_count,
+            "replication_messages": replication_count,
+            "lines": len(lines),
+            "capacity": self._config.capacity,
+            "states": {**owned, "S": len(lines) - sum(owned.values())},
+            "latency_ms": latency,
+            "latency": latency,  # An alias of latency_ms.
+            "use_once": counts.use_once,
+            "refetches": counts.refetches,
+            "lease_waits": counts.lease_waits,
+            "near_hits": counts.near_hits,
+            "near_invalidations": counts.near_invalidations,
+            "near_lease_waits": counts.near_lease_waits,
+            "near_slow_releases": counts.near_slow_releases,
+            "protocol_ignored": counts.ignored,
+            "peer_frames_sent": links.frames_sent,
+            "peer_messages_dropped": links.dropped,
+            "peers_connected": len(links.outgoing),
+            "store_failures": self._metrics.store_failures,
+            "store_evictions": self._metrics.store_evictions,
+            "requests": self._metrics.requests,
+            "errors": self._metrics.errors,
             "bytes": self._machine.cache.bytes,
             "near_clients": len(self._machine.lender.sessions),
             "near_copies": self._machine.lender.copy_count,
@@ -169,11 +201,8 @@ class Diagnostics:
         else:
             record = entry.record
         return _describe_entry(
-            key, self._node_id(self._machine.settings.me), entry, record, self._node_id
+            key, self._machine.id_of(self._machine.settings.me), entry, record, self._machine.id_of
         )
-
-    def _node_id(self, member: str) -> str:
-        return self._machine.names.get(member, member)
 
 
 def _describe_entry(

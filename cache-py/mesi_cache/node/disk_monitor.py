@@ -161,13 +161,10 @@ class DiskMonitor:
 
     def warnings(self) -> list[str]:
         """Return the problems of this member's disk and of its peers' disks."""
-        warnings, names = (
-            [self.report.describe_slowness()] if self.report.is_slow else [],
-            self._machine.names,
-        )
+        warnings = [self.report.describe_slowness()] if self.report.is_slow else []
         for name, status in self._machine.replication.detector.live_heartbeats(now_ms()).items():
             disk = status.disk
             if disk is not None and (disk.is_full or disk.sync_ms >= STALLED_SYNC_MS):
                 state = "full" if disk.is_full else "slow or hung"
-                warnings.append(f"the disk of {names.get(name, name)} is {state}")
+                warnings.append(f"the disk of {self._machine.id_of(name)} is {state}")
         return warnings

@@ -32,11 +32,9 @@ from mesi_cache.node.commit_queue import (
 from mesi_cache.node.failover import Failover
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
-from mesi_cache.node.watchers import LineWatchers
 from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.records.checkpoints import SaveInputs
-from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
+from mesi_cache.storage.store import RESERVED_PREFIX, AppliedRow, LoadResult, StoreUnavailableError
 from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
@@ -52,7 +50,7 @@ STOPPING = "This node is stopping"
 
 
 class StepExecutor:
-    """The executor of the core's steps. It implements `driver.Driver`.
+    """The executor of the core's steps. It implements `Driver` and `StorageListener`.
 
     Attributes:
         tasks: The node's background tasks. If one of them raises, the node halts.
@@ -112,16 +110,7 @@ class StepExecutor:
         self._membership = membership
         self._failover = failover
         self._cluster_view = cluster_view
-        self._memory.clock.on_jump = self._on_time_jump
-        inputs = SaveInputs(
-            applied_rows=lambda: list(self._machine.directory.applied.rows()),
-            # The writes of an outdated data directory must not reach an origin.
-            may_save=lambda: not (self._machine.is_suspended or self.is_halted),
-            may_collect=lambda: not self._machine.is_copying_keys,
-        )
-        self._memory.start(
-            inputs, on_committed=self._on_committed, on_loaded=self._on_loaded, on_failure=self.halt
-        )
+        self._memory.start(self)
 
     # --- Steps ---
 
@@ -257,16 +246,28 @@ class StepExecutor:
 
     # --- Main memory ---
 
-    def _on_committed(self) -> None:
+    def applied_rows(self) -> list[AppliedRow]:
+        """Return the operation outcomes to include in a save."""
+        return list(self._machine.directory.applied.rows())
+
+    def may_save(self) -> bool:
+        """Keep the writes of an outdated directory or a halted core from reaching the store."""
+        return not (self._machine.is_suspended or self.is_halted)
+
+    def may_collect(self) -> bool:
+        """Keep expired records during a copy, because they block the import of older values."""
+        return not self._machine.is_copying_keys
+
+    def on_committed(self) -> None:
+        """Release the steps whose log entries are now committed."""
         for step in self._commit_queue.pop_committed(self._memory.log.committed):
             if self.is_halted:
                 return
             self._release(step)
 
-    def _on_loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
-        step = self.step()
-        self._deliver_records(step, records)
-        self.execute(step)
+    def on_loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
+        """Pass loaded records to the core."""
+        self.run(self._deliver_records, records)
 
     def _deliver_records(self, step: Step, records: Iterable[tuple[str, LoadResult]]) -> None:
         for key, record in records:
@@ -361,7 +362,9 @@ class StepExecutor:
         finally:
             self.schedule_tick()  # An error must not stop the heartbeats and the retries.
 
-    def _on_time_jump(self) -> None:
+    def on_time_jump(self) -> None:
+        """Correct the expiry times of the cached copies."""
+
         def apply_jump() -> None:
             if not self.is_stopping:
                 self.run(self._machine.on_time_jump)
@@ -411,3 +414,32 @@ class StepExecutor:
             if timer is not None:
                 timer.cancel()
         self._timer_at_ms = float("-inf")  # Keeps `schedule_tick` from starting another timer.
+
+
+class LineWatchers:
+    """Futures that complete when this node's copy of a key changes state."""
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, list[asyncio.Future[None]]] = {}
+
+    def add(self, key: str) -> asyncio.Future[None]:
+        """Return a future for the next transition of `key`. Canceling it removes it."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._by_key.setdefault(key, []).append(future)
+        future.add_done_callback(lambda _: self._remove(key, future))
+        return future
+
+    def _remove(self, key: str, future: asyncio.Future[None]) -> None:
+        watchers = self._by_key.get(key)
+        if watchers is not None and future in watchers:
+            watchers.remove(future)
+            if not watchers:
+                del self._by_key[key]
+
+    def wake(self, transitions: Sequence[Transition]) -> None:
+        """Complete the futures of the keys in `transitions`."""
+        if self._by_key:
+            for transition in transitions:
+                for watcher in self._by_key.pop(transition.key, ()):
+                    if not watcher.done():
+                        watcher.set_result(None)

@@ -121,54 +121,25 @@ class Failover:
 
     def _log_view(self, previous: View, view: View) -> None:
         def describe(names: set[str]) -> str:
-            return ", ".join(sorted(self._machine.names.get(name, name) for name in names))
+            return ", ".join(sorted(self._machine.id_of(name) for name in names))
 
-        failed = {*view.failed} - {*previous.failed}
+        failed, level = {*view.failed} - {*previous.failed}, logging.INFO
         if failed and not view.intact and failed <= {*view.running}:
-            log.info(
-                "view %d: resuming after a restart of %s",
-                view.number,
-                describe(failed),
-                extra={"event": "view_changed"},
-            )
+            change = f"resuming after a restart of {describe(failed)}"
         elif failed and not view.intact:  # No backup is left that could take over.
-            missing = describe(failed - {*view.running})
-            log.warning(
-                "view %d: continuing without %s",
-                view.number,
-                missing,
-                extra={"event": "view_changed"},
-            )
+            level = logging.WARNING
+            change = f"continuing without {describe(failed - {*view.running})}"
         elif failed:
             is_planned = failed <= self._machine.replication.leaving_members()
             level = logging.INFO if is_planned else logging.WARNING
-            log.log(
-                level,
-                "view %d: the backups take over from %s",
-                view.number,
-                describe(failed),
-                extra={"event": "view_changed"},
-            )
+            change = f"the backups take over from {describe(failed)}"
         elif view.successor is not None:
-            log.info(
-                "view %d: no backups are kept until the next member list",
-                view.number,
-                extra={"event": "view_changed"},
-            )
+            change = "no backups are kept until the next member list"
         elif view.is_settled:
-            log.info(
-                "view %d: backups are in sync on %s",
-                view.number,
-                describe({*view.base}),
-                extra={"event": "view_changed"},
-            )
+            change = f"backups are in sync on {describe({*view.base})}"
         else:
-            log.info(
-                "view %d: copying keys among %s",
-                view.number,
-                describe({*view.running}),
-                extra={"event": "view_changed"},
-            )
+            change = f"copying keys among {describe({*view.running})}"
+        log.log(level, "view %d: %s", view.number, change, extra={"event": "view_changed"})
 
     async def _prune(self, replication: Replication, view_number: int) -> None:
         if not replication.is_current(view_number):

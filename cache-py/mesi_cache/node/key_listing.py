@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Protocol
 
 from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
+from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Unavailable
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
@@ -33,27 +33,13 @@ MEMBERS_PHASE, ORIGIN_PHASE = "m", "o"
 _KEYS_ARE_MOVING = Unavailable(True, "Keys are moving between members")
 
 
-class Cluster(Protocol):
-    """The part of the node that a listing uses."""
-
-    @property
-    def name(self) -> str:
-        """This member's name."""
-
-    def listing_scope(self) -> tuple[object, Sequence[str]] | None:
-        """Return an ID of the current assignment of keys, and the members that hold the keys.
-
-        The result is None while keys are moving between members.
-        """
-
-
 class KeyListing:
     """Both sides of the listing protocol on one member."""
 
     def __init__(
-        self, cluster: Cluster, memory: MainMemory, peers: Peers, queries: Queries
+        self, machine: Machine, memory: MainMemory, peers: Peers, queries: Queries
     ) -> None:
-        self._cluster = cluster
+        self._machine, self._me = machine, machine.settings.me
         self._memory = memory
         self._peers = peers
         self._queries = queries
@@ -68,7 +54,7 @@ class KeyListing:
         self._memory.store.check_listable()
         if cursor.startswith(ORIGIN_PHASE):
             return await self._origin_page(prefix, cursor[1:])
-        scope = self._cluster.listing_scope()
+        scope = self._scope()
         if scope is None:
             return _KEYS_ARE_MOVING
         request = KeysRequest(prefix, cursor[1:], 0, self._scope_id())
@@ -81,7 +67,7 @@ class KeyListing:
                 return _KEYS_ARE_MOVING
             listed.update(part.keys)
             listed_ms[member] = part.listed_ms
-        if self._cluster.listing_scope() != scope:
+        if self._scope() != scope:
             return _KEYS_ARE_MOVING
         keys = sorted(listed)[:PAGE_SIZE]
         next_cursor = MEMBERS_PHASE + keys[-1] if len(keys) == PAGE_SIZE else ORIGIN_PHASE
@@ -95,7 +81,7 @@ class KeyListing:
         return KeyPage(keys, None if next_cursor is None else ORIGIN_PHASE + next_cursor, {})
 
     async def _request_keys(self, member: str, request: KeysRequest) -> KeysResponse | Unavailable:
-        if member not in (self._cluster.name, *self._peers.connected):
+        if member not in (self._me, *self._peers.connected):
             return Unavailable(True, f"Member {member} is not connected")
         response = await self._queries.send(member, request, KeysResponse, REPLY_TIMEOUT_S)
         return response or Unavailable(True, f"Member {member} is not responding")
@@ -114,6 +100,16 @@ class KeyListing:
                 return KeysResponse(request.request_id, keys, now_ms())
         return KeysResponse(request.request_id, None)
 
+    def _scope(self) -> tuple[object, Sequence[str]] | None:
+        """Return an ID of the assignment of keys and the members, or None while keys move."""
+        members, replication = self._machine.membership.members, self._machine.replication
+        view, at_ms = replication.view, now_ms()
+        has_own_keys = self._me not in view.homes or self._machine.can_serve_as_home(at_ms)
+        is_changing = members.previous or replication.is_retired
+        if is_changing or not has_own_keys or at_ms >= replication.lease_until_ms:
+            return None
+        return (members.version, view.term), view.homes
+
     def _scope_id(self) -> str:
-        scope = self._cluster.listing_scope()
+        scope = self._scope()
         return "moving" if scope is None else repr(scope[0])

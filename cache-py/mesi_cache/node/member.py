@@ -24,7 +24,6 @@ from mesi_cache.core.near.messages import PATH as NEAR_PATH
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.storage.directory.data_dir import DirectoryInUseError
 from mesi_cache.storage.integrity.damage import fresh_start
 from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
@@ -41,6 +40,7 @@ from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.lifecycle.gate import Inquiries, wait_until_usable, waiting_routes
 from mesi_cache.vendor.nodekit.observability.common_metrics import CommonMetrics
 from mesi_cache.vendor.nodekit.system import process, remedies
+from mesi_cache.vendor.nodekit.system.data_dir import DirectoryInUseError
 
 log = logging.getLogger(__name__)
 
@@ -87,12 +87,10 @@ class Member:
     Args:
         resources: The result of `open_member`.
         on_halt: Called after a fatal error. The member must then be stopped.
-        transition_log_level: The log level of line transitions.
         routes: Additional HTTP routes.
         expect_replacement: Whether unreachable members on this host are likely to be replaced
             soon. If so, calls wait for them instead of failing immediately.
         max_connections: The maximum number of HTTP connections.
-        offload_parsing: Whether a child process may parse large request bodies.
         hosted_by: For a stand-in, the URL of the member whose process it runs in.
 
     Attributes:
@@ -104,19 +102,17 @@ class Member:
         resources: MemberResources,
         on_halt: Callable[[], None],
         *,
-        transition_log_level: int = logging.INFO,
         routes: Sequence[Route] = (),
         expect_replacement: bool = False,
         max_connections: int = 1 << 20,
-        offload_parsing: bool = False,
         hosted_by: str = "",
     ) -> None:
         config = resources.config
         self.url = config.url
         self.node: NodeDriver | None = None
-        self._resources = resources
+        self.resources = resources
+        self._on_halt = on_halt
         self._routes = routes
-        self._offload_parsing = offload_parsing
         self._metrics, self._hub = Metrics(), EventHub()
         self._tls = TlsContexts(config.tls) if config.tls else None
         self._tokens = Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None
@@ -127,7 +123,6 @@ class Member:
             on_halt=on_halt,
             tokens=self._tokens,
             hosted_by=hosted_by,
-            transition_log_level=transition_log_level,
             replacement_ms=REPLACEMENT_TIMEOUT_MS if expect_replacement else 0,
         )
         self._server = HttpServer(SERVER_NAME, max_connections)
@@ -149,7 +144,7 @@ class Member:
         Raises:
             ConfigError: The directory cannot be used, and waiting does not help.
         """
-        resources, lifecycle = self._resources, self._resources.lifecycle
+        resources, lifecycle = self.resources, self.resources.lifecycle
         client_ssl = self._tls.client if self._tls else None
 
         # 1. `open_member` has bound the port, locked and inspected the directory, and opened the
@@ -192,13 +187,13 @@ class Member:
         return node
 
     async def _listen(self) -> None:
-        await self._server.listen(self._resources.listener, self._tls.server if self._tls else None)
+        await self._server.listen(self.resources.listener, self._tls.server if self._tls else None)
 
     async def _wait_at_gate(
         self, client_ssl: ssl.SSLContext | None, stop_event: asyncio.Event
     ) -> bool:
         """Wait until the files are back or may be given up. Return False if the node must stop."""
-        resources, lifecycle = self._resources, self._resources.lifecycle
+        resources, lifecycle = self.resources, self.resources.lifecycle
         inquiries = Inquiries(
             lifecycle,
             LINK_SERVICE,
@@ -221,13 +216,13 @@ class Member:
         )
 
     def _install_routes(self, node: NodeDriver) -> None:
-        config, metrics = self._resources.config, self._metrics
+        config, metrics = self.resources.config, self._metrics
         handlers = Handlers(
             node,
             metrics,
             config.scheme,
             config.cluster_secret,
-            offload_parsing=self._offload_parsing,
+            offload_parsing=not self.resources.is_embedded,  # That starts a child process.
         )
         all_routes = (*build_routes(handlers), *self._routes)
         self._server.serve(
@@ -275,7 +270,7 @@ class Member:
         connections close. A write that hits a closing connection would have an unknown outcome.
         """
         if self.node is None:
-            await self._resources.lifecycle.close()
+            await self.resources.lifecycle.close()
             await self._server.stop(CLOSE_TIMEOUT_S)
             return
         deadline = asyncio.get_running_loop().time() + STOP_TIMEOUT_S
@@ -285,12 +280,12 @@ class Member:
         except TimeoutError:
             log.warning("stopped before all writes reached the store: they remain in the log")
             await self.node.abandon()
-        self._resources.lifecycle.announce()  # The peers record the final position.
+        self.resources.lifecycle.announce()  # The peers record the final position.
         if linger_s and self.node.has_handed_over:
             await asyncio.sleep(min(linger_s, deadline - asyncio.get_running_loop().time()))
         self._hub.close()
         await self.node.peers.links.stop()  # The server would otherwise wait for the link handlers.
-        await asyncio.gather(self._server.stop(CLOSE_TIMEOUT_S), self._resources.lifecycle.close())
+        await asyncio.gather(self._server.stop(CLOSE_TIMEOUT_S), self.resources.lifecycle.close())
 
 
 def bind(addr: Address, flag: str) -> socket.socket:

@@ -208,7 +208,7 @@ class MembershipChanges:
 
     def on_moved(self, name: str, url: str) -> None:
         """Store the new address of a member."""
-        log.info("%s has moved to %s", self._machine.names.get(name, name), url)
+        log.info("%s has moved to %s", self._machine.id_of(name), url)
         self._store_later(lambda state: replace(state, addresses={**state.addresses, name: url}))
 
     async def _discover_peers(self) -> None:
@@ -301,26 +301,13 @@ class MembershipChanges:
             )
 
     def _log_change(self, old_members: Members, members: Members) -> None:
-        names = self._machine.names
-        for name in sorted({*members.names} - {*old_members.names}):
+        changes = [
+            f"{self._machine.id_of(name)} is {'joining' if name in members.names else 'leaving'}"
+            for name in sorted({*members.names} ^ {*old_members.names})
+        ]
+        for change in changes if members.previous else (*changes, "handover complete"):
             log.info(
-                "%s is joining (member list %d)",
-                names.get(name, name),
-                members.version,
-                extra={"event": "members_changed"},
-            )
-        for name in sorted({*old_members.names} - {*members.names}):
-            log.info(
-                "%s is leaving (member list %d)",
-                names.get(name, name),
-                members.version,
-                extra={"event": "members_changed"},
-            )
-        if not members.previous:
-            log.info(
-                "handover complete (member list %d)",
-                members.version,
-                extra={"event": "members_changed"},
+                "%s (member list %d)", change, members.version, extra={"event": "members_changed"}
             )
 
     async def _clean_up(self, members: Members) -> None:
@@ -395,8 +382,9 @@ class MembershipChanges:
             is_connected = name == self._me or name in connected
             return backups.describe_member(name, self._url_of(name), connected=is_connected)
 
-        changing = members if members.previous else self._pending_members()
-        if changing is not None:
+        # A decided change counts before the switch, which can spend seconds on deleting backups.
+        changing = members if members.previous else self._adopting
+        if changing is not None and changing.previous:
             leaving = [name for name in changing.previous if name not in changing.names]
             change = MembershipChange(
                 joining=[
@@ -416,14 +404,6 @@ class MembershipChanges:
             backups=backups.describe(now_ms()),
             warnings=self.shared_process_warnings(),
         )
-
-    def _pending_members(self) -> Members | None:
-        """Return the list that begins a decided change, if this node has not switched to it yet.
-
-        The switch first deletes the node's backups, which can take seconds.
-        """
-        pending = self._adopting
-        return pending if pending is not None and pending.previous else None
 
     def _find_absent(self, members: Members) -> list[str]:
         """Return the participants that are disconnected, or cannot use their data directories."""
@@ -496,13 +476,12 @@ class MembershipChanges:
         membership = self._machine.membership
         deadline_ms = now_ms() + AGREEMENT_TIMEOUT_S * 1000
         names = self._resolve_all(url)
-        addr_field = {"addr": url}
         if names and lost and membership.members.previous:
             return await self._amend_change(names, url)
         if not {*names} <= {*membership.members.names}:  # A member is already leaving.
             names = []
         if not names and kind == "leave":
-            return 404, {"error": "No such member", **addr_field}
+            return 404, {"error": "No such member", "addr": url}
         if kind == "join":
             try:
                 candidate = await self._fetch_identity(url)
@@ -510,7 +489,7 @@ class MembershipChanges:
                 return HTTP_CONFLICT, {
                     "error": "Nobody there wants to join",
                     "detail": str(e),
-                    **addr_field,
+                    "addr": url,
                 }
             if candidate.name in (*names, self._me):
                 version = membership.members.version
@@ -520,13 +499,13 @@ class MembershipChanges:
                 return HTTP_CONFLICT, {
                     "error": "A member has that address",
                     "detail": detail,
-                    **addr_field,
+                    "addr": url,
                 }
             if candidate.store != (store := describe_store(self._config)):
                 return HTTP_CONFLICT, {
                     "error": "The node uses another store",
                     "detail": f"Its --store is {candidate.store}, but the cluster's is {store}",
-                    **addr_field,
+                    "addr": url,
                 }
             names = [candidate.name]
         absent = [
@@ -539,7 +518,7 @@ class MembershipChanges:
                 "error": "Another change is in progress",
                 "detail": f"The stored keys of {', '.join(map(self._url_of, unverified))} are "
                 "still being verified or repaired. Retry in a few seconds",
-                **addr_field,
+                "addr": url,
             }
         step = self._driver.step()
         if self._adopting is not None or self._machine.replication.successor is not None:
@@ -560,7 +539,7 @@ class MembershipChanges:
                     "error": "Another change is in progress",
                     "detail": "A member is down or still catching up. Retry once GET /members "
                     "shows every remaining member as in_sync",
-                    **addr_field,
+                    "addr": url,
                 }
         else:
             self._driver.execute(step)

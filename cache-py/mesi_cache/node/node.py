@@ -14,6 +14,7 @@ from typing import Literal, get_args
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from mesi_cache import metrics
 from mesi_cache.api.cluster_responses import (
@@ -24,6 +25,7 @@ from mesi_cache.api.cluster_responses import (
 )
 from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
+from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import (
     GetM,
@@ -37,6 +39,7 @@ from mesi_cache.core.messages import (
     ToHome,
 )
 from mesi_cache.core.replication.messages import Replicated
+from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
@@ -55,11 +58,9 @@ from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.near_sessions import NearSessions
 from mesi_cache.node.queries import Queries
-from mesi_cache.node.settings import core_settings
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.damage import LostFileError, describe_unaccepted_loss
-from mesi_cache.storage.integrity.file_watch import watch_files
-from mesi_cache.storage.integrity.scan import scan_forever
+from mesi_cache.storage.integrity.scan import scan_forever, watch_files
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store_factory import describe_store, store_kind
 from mesi_cache.transport.peers import PeerHello, Peers, Rejection
@@ -83,6 +84,10 @@ STARTUP_GRACE_MS = 20  # Added to the wait for leases from before a restart.
 DRAIN_TIMEOUT_S = 1.0  # How long a stopping node waits for the calls in flight.
 REPAIRING = "Replacing a damaged database"
 _FREQUENT_TYPES = frozenset(get_args(Replicate | Replicated | Relay | ToHome | ToCache))
+CLASSROOM_RESEND_MS = 3_000  # Longer than any round trip.
+CLASSROOM_CALL_TIMEOUT_MS = 12_000  # Longer than any lease.
+MIN_MEMBER_LEASE_MS = 1_000  # A shorter one would turn ordinary pauses into failovers.
+ISOLATION_SHARE = 0.6  # The part of a member lease after which an isolated node fails its calls.
 
 
 class NodeDriver(ClientCalls):
@@ -111,7 +116,6 @@ class NodeDriver(ClientCalls):
         client_ssl: ssl.SSLContext | None,
         tokens: Tokens | None,
         hosted_by: str,
-        transition_log_level: int,
         replacement_ms: int,
     ) -> None:
         config = self._config = resources.config
@@ -151,8 +155,9 @@ class NodeDriver(ClientCalls):
             clock=memory.clock,
             lifecycle=resources.lifecycle,
         )
+        # Line transitions must stay out of an embedding program's INFO log.
         transition_log = TransitionLogger(
-            events.publish, transition_log_level, lambda name: machine.names.get(name, name)
+            events.publish, logging.DEBUG if resources.is_embedded else logging.INFO, machine.id_of
         )
         executor = StepExecutor(
             config, machine, memory, peers, node_metrics, transition_log, on_halt
@@ -177,7 +182,7 @@ class NodeDriver(ClientCalls):
         self.near_sessions = NearSessions(
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
-        self._key_listing = KeyListing(self, memory, peers, queries)
+        self._key_listing = KeyListing(machine, memory, peers, queries)
         self._bulk_deleter = BulkDeleter(machine, memory, executor, queries)
         self._cluster_view = ClusterView(
             config.node_id,
@@ -230,16 +235,6 @@ class NodeDriver(ClientCalls):
         """Delete in bulk those keys of a page that need no invalidation."""
         return await self._bulk_deleter.delete_uncached(page)
 
-    def listing_scope(self) -> tuple[object, Sequence[str]] | None:
-        """Return an ID of the assignment of keys and the members, or None while keys move."""
-        members, replication = self.machine.membership.members, self.machine.replication
-        view, at_ms = replication.view, now_ms()
-        has_own_keys = self._me not in view.homes or self.machine.can_serve_as_home(at_ms)
-        is_changing = members.previous or replication.is_retired
-        if is_changing or not has_own_keys or at_ms >= replication.lease_until_ms:
-            return None
-        return (members.version, view.term), view.homes
-
     async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
         return await self._diagnostics.lines(limit, after)
@@ -254,13 +249,7 @@ class NodeDriver(ClientCalls):
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
-        links = self.peers.links
-        self._metrics.peer_frames_sent = links.frames_sent
-        self._metrics.peer_messages_sent = links.messages_sent
-        self._metrics.peer_messages_dropped = links.dropped
-        self._metrics.peer_replication_messages = self.peers.replication_messages_sent
-        self._metrics.peers_connected = len(links.outgoing)
-        return self._diagnostics.metrics_json() | {
+        return self._diagnostics.metrics_json(self.peers) | {
             "disk_slow": int(self._disk_monitor.report.is_slow),
             "disk_full": int(self._memory.log.is_full),
             "disk_damaged": int(bool(self._memory.damage) or self.machine.replication.is_damaged),
@@ -493,3 +482,36 @@ class NodeDriver(ClientCalls):
         self.machine.replication.stop()
         await self._executor.tasks.stop()
         await self._queries.stop()
+
+
+def core_settings(
+    config: Config, me: str, copies: int, replacement_ms: int, last_write_us: int
+) -> Settings:
+    """Return the settings of the core.
+
+    Args:
+        config: The node's configuration.
+        me: This member's name.
+        copies: The number of copies that is stored in the data directory.
+        replacement_ms: How long calls should wait for stopped members to be replaced, or 0.
+        last_write_us: See `Settings`.
+    """
+    member_lease_ms = max(config.lease_ms, MIN_MEMBER_LEASE_MS)
+    settings = Settings(
+        me,
+        config.capacity,
+        config.lease_ms,
+        policy=config.policy,
+        capacity_bytes=config.capacity_bytes,
+        copies=copies,
+        member_lease_ms=member_lease_ms,
+        isolation_ms=max(int(ISOLATION_SHARE * member_lease_ms), replacement_ms),
+        is_durable=config.store != "memory" and config.write_policy != "back_unsafe",
+        syncs_writes=config.fsync == "always" or config.write_policy == "through",
+        last_write_us=last_write_us,
+    )
+    if config.classroom:
+        settings = replace(
+            settings, resend_ms=CLASSROOM_RESEND_MS, call_timeout_ms=CLASSROOM_CALL_TIMEOUT_MS
+        )
+    return settings

@@ -35,6 +35,7 @@ from pathlib import Path
 
 from mesi_cache.config import ConfigError
 from mesi_cache.storage.database.row_checksums import TABLES
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 
 
 def recover_member_names(
@@ -50,7 +51,7 @@ def recover_member_names(
     for names in candidates:
         if is_original(names):
             return names
-    raise ConfigError(
+    raise DirectoryError(
         f"{directory} was created by the first release with a different list of "
         "members: start it once with its original --peers"
     )

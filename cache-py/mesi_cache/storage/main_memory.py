@@ -35,12 +35,12 @@ from mesi_cache.storage.integrity.damage import LostFileError, describe_remedy, 
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
-from mesi_cache.storage.records.checkpoints import Checkpointer, SaveInputs
-from mesi_cache.storage.records.loader import Loader, OnLoaded
+from mesi_cache.storage.records.checkpoints import Checkpointer
+from mesi_cache.storage.records.loader import Loader
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import RestoredState, StoreUnavailableError
+from mesi_cache.storage.store import RestoredState, StorageListener, StoreUnavailableError
 from mesi_cache.storage.store_factory import database_path, open_store
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
@@ -83,11 +83,14 @@ class MainMemory:
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
         self._tasks: BackgroundTasks | None = None  # None until `start`.
+        self._write_log: WriteLog | None = None  # None with `--store=memory`.
         database = contents.database
         self.epoch_file = EpochFile(config, self._writer, str(database or ""))
         clock_record = load_clock_record(directory)
         self.clock = ClusterClock(
-            clock_record, has_data=clock_record is None and not self.epoch_file.is_new
+            clock_record,
+            has_data=clock_record is None and not self.epoch_file.is_new,
+            on_jump=lambda: self._listener.on_time_jump(),
         )
         startup_reserve = DiskReserve.for_startup(directory)
         startup_reserve.release()
@@ -103,7 +106,9 @@ class MainMemory:
             if (report := file.repair())
         }
         logged = contents.log.entries
-        self.store = open_store(config, me, self._reader, self._writer, logged, self.clock.now_ms)
+        self.store = open_store(
+            config, me, self._reader, self._writer, logged, self.clock.now_ms, self._record_commit
+        )
         self._file_store = self.store if isinstance(self.store, FileStore) else None
         file = self._file_store.file if self._file_store else None
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
@@ -124,28 +129,28 @@ class MainMemory:
         self._record_log_loss(contents)
         replication_file.save()
         self.last_write_us = contents.log.last_write_us
-        write_log = None
         if file is not None:
-            write_log = WriteLog(directory, contents.log, file.log_start, file.commit_count)
-            file.on_commit = write_log.progress.record_commit
-        self._write_log = write_log
-        self.log = CommitLog(config, write_log, self._writer)
+            self._write_log = WriteLog(directory, contents.log, file.log_start, file.commit_count)
+        self.log = CommitLog(
+            config, self._write_log, self._writer, lambda: self._listener.on_committed()
+        )
         # This comes last, because the file marks the directory as used.
         self.epoch_file.save(file.database_id if file else None)
         self.probe = DiskProbe(directory)
         startup_reserve.allocate()
-        if write_log is not None:
-            write_log.reserve.allocate(MIN_FREE_BYTES)
-        if isinstance(self.store, FileStore):
+        if self._write_log is not None and file is not None:
+            self._write_log.reserve.allocate(MIN_FREE_BYTES)
             # The periodic measurements begin only after the node has tried to reach its peers.
-            self.log.record_space(self.store.file.measure_space(directory))
+            self.log.record_space(file.measure_space(directory))
 
         store, unsaved = self.store, self.unsaved
         if config.store_bytes is not None:
             unsaved.track_usage(store, config.store_bytes)
         cache = ReadCache(READ_CACHE_BYTES if isinstance(store, SqliteStore) else 0)
         self._read_cache = cache
-        self.checkpoints = Checkpointer(config, store, self.log, unsaved, cache)
+        self.checkpoints = Checkpointer(
+            config, store, self.log, unsaved, cache, lambda: self._listener
+        )
         self.loader = Loader(store, unsaved, cache, self.checkpoints, has_origin=config.has_origin)
         self.transfer = KeyTransfer(store, self.log, unsaved, cache, self.checkpoints, self._writer)
 
@@ -154,7 +159,8 @@ class MainMemory:
         """Recover the state from the locked data directory, which is inspected if necessary.
 
         Raises:
-            ConfigError: A file is corrupt or inaccessible, or the store belongs to another node.
+            ConfigError: A file is corrupt, or the store belongs to another node.
+            OSError: A file is not accessible.
         """
         try:
             contents = contents or inspect_for(config)
@@ -165,10 +171,12 @@ class MainMemory:
                 target = set_aside(wal.parent, [wal])
                 log.warning("%s does not belong to the database, and is now in %s", wal, target)
             return cls(config, contents)
-        except OSError as e:
-            raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from e
         except StoreUnavailableError as e:
             raise ConfigError(f"--store: {database_path(config)}: {e}") from e
+
+    def _record_commit(self, commit_count: int) -> None:
+        if self._write_log is not None:  # The log records all earlier commits when it is opened.
+            self._write_log.progress.record_commit(commit_count)
 
     def _record_log_loss(self, contents: Contents) -> None:
         """Store that the log has lost its end, so that a more complete holder keeps the keys."""
@@ -204,29 +212,13 @@ class MainMemory:
             [*stored.idempotency_rows, *self.unsaved.idempotency_rows.values()],
         )
 
-    def start(
-        self,
-        inputs: SaveInputs,
-        *,
-        on_committed: Callable[[], None],
-        on_loaded: OnLoaded,
-        on_failure: Callable[[], None],
-    ) -> None:
-        """Start the background tasks.
-
-        Args:
-            inputs: The state of the node that saves depend on.
-            on_committed: Called when `log.committed` has advanced after `append` returned.
-            on_loaded: Called with the records that were read in the background.
-            on_failure: Called when a write or sync fails. The node must then stop, because
-                acknowledged writes may not be durable.
-        """
-        self.log.notify_commits(on_committed)
-        self.checkpoints.use_inputs(inputs)
-        tasks = self._tasks = halting("main memory", lambda _: on_failure())
+    def start(self, listener: StorageListener) -> None:
+        """Start the background tasks, which report to `listener`."""
+        self._listener = listener
+        tasks = self._tasks = halting("main memory", lambda _: listener.halt())
         tasks.spawn(self.log.run())
         tasks.spawn(self.checkpoints.run())
-        tasks.spawn(self.loader.run(tasks, on_loaded))
+        tasks.spawn(self.loader.run(tasks, listener.on_loaded))
         tasks.spawn(run_clock(self.clock, self.directory, self._writer))
 
     def append(self, entries: Sequence[LogEntry]) -> int:

@@ -110,6 +110,10 @@ class StoreUnavailableError(Exception):
         self.may_take_effect = may_take_effect
 
 
+class DiskFullError(StoreUnavailableError):
+    """The disk has no room for a transaction."""
+
+
 class StoreDamagedError(StoreUnavailableError):
     """The operation has found damage in the local database, and has had no effect."""
 
@@ -159,6 +163,31 @@ def unix_ms() -> int:
 
 
 LoadResult = Record | None | StoreUnavailableError  # None if the key never existed.
+
+
+class StorageListener(Protocol):
+    """The running node, as its storage sees it. All methods are called on the event loop."""
+
+    def applied_rows(self) -> list[AppliedRow]:
+        """Return the operation outcomes to include in each save."""
+
+    def may_save(self) -> bool:
+        """Return whether periodic saves and the save at shutdown may run."""
+
+    def may_collect(self) -> bool:
+        """Return whether a save may remove expired values and excess tombstones."""
+
+    def on_committed(self) -> None:
+        """Handle a sync or a save that has advanced `CommitLog.committed`."""
+
+    def on_loaded(self, records: Sequence[tuple[str, LoadResult]]) -> None:
+        """Take records that were read in the background."""
+
+    def on_time_jump(self) -> None:
+        """Handle a forward jump of cluster time."""
+
+    def halt(self) -> None:
+        """Stop the node after a failed write or sync. Acknowledged writes may not be durable."""
 
 
 class Store(Protocol):

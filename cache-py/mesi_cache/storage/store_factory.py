@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -46,6 +47,7 @@ def open_store(
     writer: ThreadPoolExecutor,
     logged: list[LogEntry],
     cluster_ms: TimeSource,
+    on_commit: Callable[[int], None],
 ) -> Store:
     """Open the backing store of member `me`. `logged` is what the write log has recovered."""
     path = database_path(config)
@@ -56,11 +58,22 @@ def open_store(
     elif config.store.startswith(("http://", "https://")):
         origin = HttpOrigin(config.store, config.max_body_bytes)
     else:
-        return SqliteStore(SqliteFile(path, me, "sqlite", cluster_ms=cluster_ms), reader, writer)
+        return SqliteStore(
+            SqliteFile(path, me, "sqlite", cluster_ms=cluster_ms, on_commit=on_commit),
+            reader,
+            writer,
+        )
     name = config.store.rpartition("@")[2]  # Strip any password.
     return OriginStore(
         origin,
-        SqliteFile(path, me, name, store_moved=config.store_moved, cluster_ms=cluster_ms),
+        SqliteFile(
+            path,
+            me,
+            name,
+            store_moved=config.store_moved,
+            cluster_ms=cluster_ms,
+            on_commit=on_commit,
+        ),
         reader,
         writer,
         owner=me,

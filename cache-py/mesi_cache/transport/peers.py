@@ -320,13 +320,16 @@ class Peers:
 
     def _on_rejected(self, name: str, failure: LinkFailure) -> None:
         self._rejections.setdefault(name, {})[failure.cause] = failure.text
-        match failure.cause:
-            case Rejection.DUPLICATE:
-                self._listener.on_conflict(f"{failure.text}: this is a copy of its data")
-            case Rejection.CLOCK_BEHIND if failure.is_from_peer and name not in self.known_peers:
-                self._listener.on_conflict(failure.text)
-            case Rejection.OTHER_CLUSTER:
-                self._listener.on_cluster_mismatch(self.addresses.get(name, name))
+        if failure.cause is Rejection.DUPLICATE:
+            self._listener.on_conflict(f"{failure.text}: this is a copy of its data")
+        elif failure.cause is Rejection.OTHER_CLUSTER:
+            self._listener.on_cluster_mismatch(self.addresses.get(name, name))
+        elif (
+            failure.cause is Rejection.CLOCK_BEHIND
+            and failure.is_from_peer
+            and name not in self.known_peers
+        ):
+            self._listener.on_conflict(failure.text)
 
     def _on_connect_failed(self, name: str, failure: LinkFailure) -> None:
         self._mark_tried(name)

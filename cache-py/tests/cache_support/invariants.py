@@ -15,7 +15,7 @@ from mesi_cache.core.directory.table import BUSY
 from mesi_cache.core.directory.table import State as EntryState
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import CLIENTS
-from mesi_cache.core.near.loan import LoanState
+from mesi_cache.core.near.lender import LoanState
 from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import epoch_of
 

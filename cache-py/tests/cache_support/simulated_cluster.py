@@ -15,6 +15,7 @@ from typing import Any
 from cache_support.invariants import VersionChecker, check_cluster, check_machine
 from cache_support.step_executor import LOAD, NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.cache import requester
+from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
@@ -181,7 +182,7 @@ class SimNode(StepExecutor):
         """Report `home` as reachable or unreachable, regardless of the actual network."""
         step = self.new_step()
         if unreachable:
-            self.machine.cache.mark_home_unreachable(step, home, "no connection")
+            self.machine.cache.refuse_calls(step, home, f"{HOME_UNRESPONSIVE}: no connection")
         else:
             self.machine.cache.mark_home_reachable(home)
         self.execute(step)

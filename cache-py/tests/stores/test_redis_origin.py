@@ -77,7 +77,7 @@ async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
         await _save(store, (key, Record(None, 2, soon_ms)), cluster_ms=soon_ms + 1)
         assert await redis_command(port, "EXISTS", f"mesi_cache:{key}") == b":1\r\n"
     assert store.pending_count == 0
-    store._file.is_from_first_release = True
+    store.file.is_from_first_release = True
     await _save(store, ("mine", Record(b"1", 1, soon_ms)))
     await redis_command(port, "PERSIST", "mesi_cache:mine")  # The first release set no TTL.
     assert await _load_one(store, "mine") == Record(b"1", 1, soon_ms)

@@ -30,6 +30,7 @@ import tarfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -47,7 +48,6 @@ from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin.origin_store import OriginStore
-from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import LoadResult
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
@@ -112,10 +112,14 @@ async def _load_records(
         arrived.set()
 
     memory.start(
-        SaveInputs(),
-        on_committed=lambda: None,
-        on_loaded=loaded,
-        on_failure=lambda: pytest.fail("main memory has failed"),
+        SimpleNamespace(
+            applied_rows=list,
+            may_save=lambda: True,
+            may_collect=lambda: True,
+            on_committed=lambda: None,
+            on_loaded=loaded,
+            halt=lambda: pytest.fail("main memory has failed"),
+        )
     )
     records_by_key.update(memory.loader.load(keys))
     async with asyncio.timeout(20):

@@ -123,12 +123,8 @@ class CacheController(Requester):
         readable = line is not None and line.state in READABLE and line.is_valid(step.now_ms)
         return readable and call.operation is None
 
-    def mark_home_unreachable(self, step: Step, home: str, reason: str) -> None:
-        """Fail all calls that need `home` immediately, until `mark_home_reachable` is called."""
-        self.refuse_calls(step, home, f"{HOME_UNRESPONSIVE}: {reason}")
-
     def refuse_calls(self, step: Step, home: str, reason: str) -> None:
-        """Do the same as `mark_home_unreachable`, with `reason` as the complete explanation."""
+        """Fail all calls that need `home` immediately, until `mark_home_reachable` is called."""
         self._unreachable[home] = reason
         for line in [line for line in self.table.values() if line.home == home]:
             for call in line.pending_calls():

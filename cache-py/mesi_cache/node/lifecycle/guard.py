@@ -252,7 +252,7 @@ class DirectoryGuard(OpenDirectoryFacts):
     def _on_start_record(self) -> None:
         witness = self.start_records.find_witness()
         if witness is not None and self._lifecycle.condition is Condition.INTACT:
-            name = self._machine.names.get(witness, witness)
+            name = self._machine.id_of(witness)
             problem = f"The data directory is outdated: {name} has seen this node with a later one"
             self._lifecycle.update(self._report(Condition.OUTDATED, problem))
         self._changed.set()

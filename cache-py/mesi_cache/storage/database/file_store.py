@@ -16,9 +16,9 @@ from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage
 from mesi_cache.storage.database.free_space import DiskSpace
 from mesi_cache.storage.database.sqlite_store import SqliteFile, raise_if_busy
-from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.integrity.damage import describe_damage
 from mesi_cache.storage.store import (
+    DiskFullError,
     KeySelector,
     LastUses,
     LoadResult,
@@ -37,25 +37,21 @@ class FileStore:
     """Base class of the stores that use a `SqliteFile`. It runs all calls in worker threads.
 
     Attributes:
+        file: The database. Its methods must run in the worker threads.
         damage: The first damage that was found in the file since it was opened, or "".
     """
 
     def __init__(
         self, file: SqliteFile, reader: ThreadPoolExecutor, writer: ThreadPoolExecutor
     ) -> None:
-        self._file = file
+        self.file = file
         self._reader = reader
         self._writer = writer
         self.damage = ""
         self._is_replacing = False  # Whether `replace_file` is in progress.
 
-    @property
-    def file(self) -> SqliteFile:
-        """The database. Its methods must run in the worker threads."""
-        return self._file
-
     async def _read(self, function: Callable[..., T], *args: object) -> T:
-        read = partial(self._file.rows.run_read, partial(function, *args))
+        read = partial(self.file.rows.run_read, partial(function, *args))
         return await self._run(self._reader, read)
 
     async def _write(self, function: Callable[..., T], *args: object) -> T:
@@ -70,26 +66,26 @@ class FileStore:
             raise_if_busy(e)
             if not is_damage(e):
                 raise
-            damage = describe_damage(self._file.path, e)
+            damage = describe_damage(self.file.path, e)
             self.damage = self.damage or damage
             raise StoreDamagedError(damage) from e
 
     async def verify_files(self) -> None:
         """Call `SqliteFile.verify_files`, unless this node is replacing the file itself."""
         if not self._is_replacing:
-            await self._read(self._file.verify_files)
+            await self._read(self.file.verify_files)
 
     async def verify_complete(self) -> None:
         """Call `SqliteFile.verify_complete`."""
-        await self._read(self._file.verify_complete)
+        await self._read(self.file.verify_complete)
 
     async def verify_page(self, table: str, after: object, limit: int) -> object:
         """Call `SqliteFile.verify_page`."""
-        return await self._read(self._file.verify_page, table, after, limit)
+        return await self._read(self.file.verify_page, table, after, limit)
 
     async def reclaim_space(self, directory: Path, *, expects_growth: bool) -> DiskSpace:
         """Call `SqliteFile.reclaim_space`."""
-        reclaim = partial(self._file.reclaim_space, expects_growth=expects_growth)
+        reclaim = partial(self.file.reclaim_space, expects_growth=expects_growth)
         return await self._write(reclaim, directory)
 
     async def replace_file(self, exchange: Callable[[], T]) -> T:
@@ -97,34 +93,34 @@ class FileStore:
         loop = asyncio.get_running_loop()
         self._is_replacing = True
         await loop.run_in_executor(self._reader, lambda: None)  # Wait for the reads in progress.
-        result = await loop.run_in_executor(self._writer, self._file.replace, exchange)
+        result = await loop.run_in_executor(self._writer, self.file.replace, exchange)
         self.damage, self._is_replacing = "", False
         return result
 
     @property
     def needs_sweep(self) -> bool:
         """Whether `save` would remove expired values or excess tombstones."""
-        return self._file.needs_sweep
+        return self.file.needs_sweep
 
     @property
     def has_records(self) -> bool:
         """Whether the file stores anything about any key."""
-        return self._file.rows.count > 0
+        return self.file.rows.count > 0
 
     def track_sizes(self) -> deque[SizeChange]:
         """Return a queue with the size of every value, to which later changes are appended."""
-        return self._file.track_sizes()
+        return self.file.track_sizes()
 
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
-        return await self._read(self._file.has, key)
+        return await self._read(self.file.has, key)
 
     def check_listable(self) -> None:
         """Do nothing, because the file can list its keys."""
 
     async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
-        return await self._read(self._file.list_keys, prefix, after, limit)
+        return await self._read(self.file.list_keys, prefix, after, limit)
 
     async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Return no keys. A store with an origin overrides this."""
@@ -132,15 +128,15 @@ class FileStore:
 
     async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
-        return await self._read(self._file.export_page, after, select)
+        return await self._read(self.file.export_page, after, select)
 
     async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the last use of each key for which one is stored."""
-        return await self._read(self._file.read_last_uses, keys)
+        return await self._read(self.file.read_last_uses, keys)
 
     async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
         """Store an exported page, skipping keys that already have a record."""
-        await self._write(self._file.import_page, rows, last_uses)
+        await self._write(self.file.import_page, rows, last_uses)
 
     async def keep_only(
         self, select: KeySelector, is_needed: Callable[[], bool] = lambda: True
@@ -151,37 +147,37 @@ class FileStore:
             while after is not None:
                 if not is_needed():
                     return
-                after = await self._write(self._file.prune_page, table, after, select)
+                after = await self._write(self.file.prune_page, table, after, select)
         # An outcome without a key is valid on any member (see `core/directory/outcomes.py`).
-        await self._write(self._file.prune_idempotency_rows, lambda keys: ["", *select(keys)])
+        await self._write(self.file.prune_idempotency_rows, lambda keys: ["", *select(keys)])
 
     async def truncate(self) -> None:
         """Call `SqliteFile.truncate`."""
-        await self._write(self._file.truncate)
+        await self._write(self.file.truncate)
 
     async def set_aside(self, directory: Path) -> None:
         """Copy the database into `directory` if possible, and then delete all keys."""
         try:
-            await self._write(self._file.copy_to, directory / "memory.db")
+            await self._write(self.file.copy_to, directory / "memory.db")
         except (sqlite3.Error, StoreUnavailableError) as e:
             log.warning("cannot keep a copy of the outdated values in %s: %s", directory, e)
         await self.keep_only(lambda _: ())
-        await self._write(self._file.prune_idempotency_rows, lambda _: ())
+        await self._write(self.file.prune_idempotency_rows, lambda _: ())
 
     async def set_version_floor(self, version: int) -> None:
         """Raise the version floor, so that keys without a record get versions above `version`."""
-        await self._write(self._file.set_version_floor, version)
+        await self._write(self.file.set_version_floor, version)
 
     async def stop(self) -> None:
         """Do nothing, because there are no network connections."""
 
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
-        return self._file.read_saved_state()
+        return self.file.read_saved_state()
 
     def close(self) -> None:
         """Close the database."""
-        self._file.close()
+        self.file.close()
 
 
 class SqliteStore(FileStore):
@@ -196,7 +192,7 @@ class SqliteStore(FileStore):
     async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`, with an error for each one that is damaged."""
         try:
-            return await self._read(self._file.load, keys)
+            return await self._read(self.file.load, keys)
         except StoreDamagedError as e:
             if len(keys) == 1:
                 return [e]
@@ -204,12 +200,12 @@ class SqliteStore(FileStore):
 
     async def save(self, batch: SaveBatch) -> None:
         """Store `batch` in one durable transaction."""
-        save = partial(self._file.save, collect_all=True)
+        save = partial(self.file.save, collect_all=True)
         try:
             await self._write(save, batch)
-        except StoreUnavailableError as e:
+        except DiskFullError:
             # Deletes free the space that the other records need. They stay in the log too.
             deletes = [(key, record) for key, record in batch.records if record.value is None]
-            if str(e) == DISK_FULL and deletes:
+            if deletes:
                 await self._write(save, SaveBatch(deletes, batch.applied, (), 0, may_collect=False))
             raise

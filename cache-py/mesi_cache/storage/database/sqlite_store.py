@@ -12,7 +12,6 @@ reading, which WAL mode allows to run concurrently.
 
 from __future__ import annotations
 
-import logging
 import secrets
 import sqlite3
 from collections import deque
@@ -44,6 +43,7 @@ from mesi_cache.storage.store import (
     MAX_TOMBSTONES,
     RESERVED_PREFIX,
     SWEEP_BATCH_SIZE,
+    DiskFullError,
     KeySelector,
     LastUses,
     LogStart,
@@ -57,6 +57,7 @@ from mesi_cache.storage.store import (
     unix_ms,
     value_info,
 )
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import (
     ErrorKind,
     classify_write,
@@ -66,7 +67,6 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
 from mesi_cache.vendor.nodekit.system import files
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_ORIGIN_VERSIONS = 100_000
@@ -143,6 +143,7 @@ class SqliteFile:
         *,
         store_moved: bool = False,
         cluster_ms: TimeSource = unix_ms,
+        on_commit: Callable[[int], None] = lambda _: None,
     ) -> None:
         """Open or create the database.
 
@@ -152,14 +153,14 @@ class SqliteFile:
             store: "sqlite", or the URL of the origin that holds the values.
             store_moved: Whether `store` is a new address of the origin that the file was made for.
             cluster_ms: Returns the cluster time.
+            on_commit: Receives `commit_count` on the writer thread, after each durable transaction.
 
         Raises:
             ConfigError: The file is unusable, or was created for another owner or store.
         """
         self.path = path
         self.cluster_ms = cluster_ms
-        # Called on the writer thread with `commit_count`, after each durable transaction.
-        self.on_commit: Callable[[int], None] = lambda _: None
+        self._on_commit = on_commit
         self.size_changes: deque[SizeChange] = deque(maxlen=0)  # See `track_sizes`.
         self._owner, self._store = owner, store
         # Ties the file to its data directory. It is "" if release 0.4.0 has added the checksums.
@@ -210,13 +211,13 @@ class SqliteFile:
             raise ConfigError(f"--store: {path}: {e}") from e
         if metadata["owner"] != owner:
             self.close()
-            raise ConfigError(f"--store: {path} belongs to {metadata['owner']}, not to {owner}")
+            raise DirectoryError(f"--store: {path} belongs to {metadata['owner']}, not to {owner}")
         if not is_same_origin(metadata["store"], store):
             can_move = "sqlite" not in (metadata["store"], store)
             if not (can_move and store_moved):
                 self.close()
                 hint = ": if that is the same store at a new address, add --store_moved"
-                raise ConfigError(
+                raise DirectoryError(
                     f"--store: {path} was created for {metadata['store']}, not for {store}"
                     f"{hint if can_move else ''}"
                 )
@@ -761,11 +762,11 @@ class SqliteFile:
             if self._writer.in_transaction:  # SQLite rolls back by itself on a full disk.
                 self._writer.execute("ROLLBACK")
             if indicates_full_disk(e):
-                raise StoreUnavailableError(DISK_FULL, may_take_effect=False) from e
+                raise DiskFullError(DISK_FULL, may_take_effect=False) from e
             raise_if_busy(e)
             raise
         self.commit_count += 1
-        self.on_commit(self.commit_count)
+        self._on_commit(self.commit_count)
         self.size_changes += self._changed_sizes
         self.next_sweep_ms = self._query_next_sweep_ms()
 

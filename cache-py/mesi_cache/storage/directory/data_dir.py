@@ -14,6 +14,7 @@ import msgspec
 
 from mesi_cache.storage.directory.ownership import create_directory, remove_unfinished_files
 from mesi_cache.storage.integrity.damage import set_aside
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
 
@@ -29,10 +30,6 @@ _DISPOSABLE_FILES = (
     "reserve.bin",
     "reserve-start.bin",
 )
-
-
-class DirectoryInUseError(ConfigError):
-    """Another process has locked the data directory."""
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -107,24 +104,21 @@ def open_directory(
     Raises:
         ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
             has been written in that case.
+        OSError: The directory cannot be created.
     """
-    try:
-        create_directory(path)
-        _set_aside_unusable_files(path, is_own)
-        return LockedDirectory(_lock(path, identity), identity)
-    except OSError as e:
-        raise ConfigError(f"{path}: {e.strerror or e}") from e
-    except ConfigError as e:
-        if str(e).endswith("is in use by another process"):
-            raise DirectoryInUseError(str(e)) from None
-        raise
+    create_directory(path)
+    _set_aside_unusable_files(path, is_own)
+    return LockedDirectory(_lock(path, identity), identity)
 
 
 def _lock(path: Path, identity: Identity) -> data_dir.DataDir[Identity]:
     def check_owner(stored: Identity) -> str | None:
         if (stored.service, stored.id) == (identity.service, identity.id):
             return None
-        return f"belongs to {_describe(stored)}, not to {_describe(identity)}"
+        return (
+            f"belongs to {stored.service} node {stored.id!r}, not to {identity.id!r}. Start the "
+            f"node with --id={stored.id}, or choose another --data_dir"
+        )
 
     return data_dir.DataDir.open(path, Identity, check_owner)
 
@@ -135,14 +129,10 @@ def _set_aside_unusable_files(path: Path, is_own: Callable[[], bool]) -> None:
         data_dir.stored_identity(path, Identity)
     except data_dir.DamagedIdentityError as e:
         if not is_own():
-            raise ConfigError(
+            raise DirectoryError(
                 f"{e}. If {path} belongs to this node, move that file away and start the node again"
             ) from e
         unusable.append(path / "identity.json")
     if unusable:
         names, target = ", ".join(map(str, unusable)), set_aside(path, unusable)
         log.warning("%s is damaged, and will be rewritten. The old file is in %s", names, target)
-
-
-def _describe(identity: Identity) -> str:
-    return f"{identity.service} node {identity.node_id!r} of cluster {identity.cluster}"

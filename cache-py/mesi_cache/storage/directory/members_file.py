@@ -15,11 +15,12 @@ from pathlib import Path
 
 import msgspec
 
-from mesi_cache.config import Config, ConfigError
+from mesi_cache.config import Config
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.data_dir import Identity
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.system.data_dir import stored_identity
 
 log = logging.getLogger(__name__)
@@ -102,12 +103,15 @@ class MembersFile:
             members_file.save(state)
             return members_file
         if state.has_left:
-            raise ConfigError(
+            raise DirectoryError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
                 "start with --join"
             )
         members_file = cls(file, state)
         members_file._apply_corrected_peers(config, has_data=any(known_members))
+        urls = sorted((members_file.state.addresses | {state.me: config.url}).values())
+        if state.cluster and not config.join and urls != list(config.members):
+            log.info("the stored member list applies instead of --peers: %s", ", ".join(urls))
         return members_file
 
     @property

@@ -14,6 +14,7 @@ from mesi_cache.storage.integrity.damage import (
     START_NEW_CLUSTER,
     DamageError,
     describe_unaccepted_loss,
+    salvage_command,
 )
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.integrity.salvage import preview_salvage, salvage
@@ -28,6 +29,8 @@ _NEXT_STEPS = {
     Condition.EMPTY: "If the node has run before, check the path and mount its volume. Start the "
     f"node and its peers. {_IF_ALL_WAIT}",
     Condition.INCOMPLETE: f"Start the node and its peers to copy the rest. {_IF_ALL_WAIT}",
+    Condition.DAMAGED: "Put the missing or original files back, or start the node while its peers "
+    "are running, which repairs it if it has backups. If no other copy exists, run {command}.",
 }
 
 
@@ -57,7 +60,10 @@ def examine(directory: Path, store: str | None) -> Findings:
             contents.replication.unaccepted_loss, directory, store or ""
         )
         inspection = replace(inspection, problem=warning)
-    return Findings(inspection, member, loss, _NEXT_STEPS.get(inspection.condition, ""))
+    next_step = _NEXT_STEPS.get(inspection.condition, "").format(
+        command=salvage_command(directory, store or "")
+    )
+    return Findings(inspection, member, loss, next_step)
 
 
 def salvage_directory(directory: Path, store: str | None) -> str:

@@ -39,6 +39,7 @@ from mesi_cache.storage.log.log_reader import LogContents, list_segments, read_l
 from mesi_cache.storage.log.progress_file import Progress, read_progress
 from mesi_cache.storage.store import LogStart
 from mesi_cache.storage.store_factory import database_path
+from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from mesi_cache.vendor.nodekit.lifecycle.record import read_record
 from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite, temporary_copy
@@ -102,9 +103,9 @@ def inspect_for(config: Config) -> Contents:
     if is_external and not (started or membership) and "owner" in contents.metadata:
         owner, name = contents.metadata["owner"], own_name(config, None)
         if owner != name:  # A repair would move another member's file.
-            raise ConfigError(f"--store: {database} belongs to {owner}, not to {name}")
+            raise DirectoryError(f"--store: {database} belongs to {owner}, not to {name}")
     if database is None and _may_have_keys(contents):
-        raise ConfigError(
+        raise DirectoryError(
             f"--store: this member keeps its keys in {started.database if started else 'SQLite'}, "
             "not in memory. Start it with its previous --store, or start all members with new data "
             "directories"
@@ -282,7 +283,7 @@ def _verify_metadata(contents: Contents, database: Path) -> None:
     metadata = contents.metadata = database_check.read_metadata(contents.copy or database)
     membership, progress, started = contents.membership, contents.progress, contents.started
     if membership and (owner := metadata.get("owner", membership.me)) != membership.me:
-        raise ConfigError(f"--store: {database} belongs to {owner}, not to {membership.me}")
+        raise DirectoryError(f"--store: {database} belongs to {owner}, not to {membership.me}")
     if started and started.database_id not in (None, metadata.get("id", "")):
         raise DamageError("this node has since used another database")
     commit_count = int(metadata.get("commits", "0"))

@@ -1,22 +1,30 @@
-"""The background scan, which finds damage while the other copy of each key is still intact.
+"""The checks of a running node's files.
 
-It reads every row of the database, and both copies of the small files. The log needs no scan,
-because a checkpoint saves its entries from memory within a second.
+The scan finds damage while the other copy of each key is still intact. It reads every row of the
+database, and both copies of the small files. The log needs no scan, because a checkpoint saves its
+entries from memory within a second.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.database.row_checksums import TABLES
+from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from mesi_cache.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 
 PASS_INTERVAL_S = 30.0
 PAGE_INTERVAL_S = 0.4
 PAGE_ROWS = 100  # The loads of clients wait for a page, because they use the same thread.
+# The search for older pages reads every checksum, so it is less frequent in a large database.
+MIN_VERIFY_INTERVAL_S = 1.0
+VERIFIED_ROWS_PER_S = 10_000
 
 
 async def scan_forever(memory: MainMemory) -> None:
@@ -37,3 +45,27 @@ async def scan_database(store: FileStore, page_rows: int) -> AsyncIterator[None]
         after = None
         while (after := await store.verify_page(table, after, page_rows)) is not None:
             yield
+
+
+async def watch_files(memory: MainMemory, directory: LockedDirectory) -> None:
+    """Poll for deleted or replaced files until canceled.
+
+    Writes to an open file still succeed after its deletion, but a restart would not find them, so
+    the node exits. It creates no file meanwhile, because the next start would take an emptied
+    directory with a few new files for a damaged one.
+
+    Raises:
+        LostFileError: The node must exit.
+    """
+    loop = asyncio.get_running_loop()
+    store, verified_s = memory.store, loop.time()
+    while True:
+        await asyncio.sleep(WATCH_INTERVAL_S)
+        await memory.verify_files(directory)
+        if not isinstance(store, FileStore) or store.damage:
+            continue
+        interval_s = max(MIN_VERIFY_INTERVAL_S, store.file.rows.count / VERIFIED_ROWS_PER_S)
+        if loop.time() >= verified_s + interval_s:
+            verified_s = loop.time()
+            with suppress(StoreUnavailableError):  # The store records any damage.
+                await store.verify_complete()

@@ -58,7 +58,13 @@ class CommitLog:
         used_bytes: The size of the stored data, as of the latest measurement.
     """
 
-    def __init__(self, config: Config, write_log: WriteLog | None, writer: Executor) -> None:
+    def __init__(
+        self,
+        config: Config,
+        write_log: WriteLog | None,
+        writer: Executor,
+        on_committed: Callable[[], None],
+    ) -> None:
         self._commit_point = _commit_point(config)
         self._flush_interval_s = config.flush_ms / 1000
         self._writer = writer
@@ -82,7 +88,7 @@ class CommitLog:
             CommitPoint.SYNC: self._sync_requested,
             CommitPoint.SAVE: self.save_requested,
         }.get(self._commit_point)
-        self._on_committed: Callable[[], None] = lambda: None
+        self._on_committed = on_committed  # Called when a sync or a save advances `committed`.
         self._log_limiter = RateLimitedLogger()
 
     def append(self, entries: Sequence[LogEntry]) -> int:
@@ -98,10 +104,6 @@ class CommitLog:
         elif write_log is None or not write_log.has_backlog:
             self.committed = self.appended
         return self.appended
-
-    def notify_commits(self, on_committed: Callable[[], None]) -> None:
-        """Call `on_committed` whenever a sync or a save advances `committed`."""
-        self._on_committed = on_committed
 
     async def run(self) -> None:
         """Sync the log every `--flush_ms`, or immediately if a write is waiting for it."""

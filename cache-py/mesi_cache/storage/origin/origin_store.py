@@ -133,7 +133,7 @@ class OriginStore(FileStore):
     @property
     def pending_count(self) -> int:
         """The number of writes that the origin has not accepted yet."""
-        return self._file.pending_count
+        return self.file.pending_count
 
     @property
     def needs_save(self) -> bool:
@@ -141,7 +141,7 @@ class OriginStore(FileStore):
         return (
             bool(self.outage_reason)
             or not self._has_probed
-            or self._file.next_retry_ms <= self._file.cluster_ms()
+            or self.file.next_retry_ms <= self.file.cluster_ms()
         )
 
     @property
@@ -184,25 +184,25 @@ class OriginStore(FileStore):
                 if write is not None:
                     previous = OriginVersion(write.record.version, digest(write.record.value), 0)
                 results[key], new_version = _reconcile(
-                    previous, origin_value, self._file.cluster_ms()
+                    previous, origin_value, self.file.cluster_ms()
                 )
                 if new_version is not None:
                     new_versions.append((key, new_version))
         if new_versions:
-            await self._write(self._file.record_origin_versions, new_versions)
+            await self._write(self.file.record_origin_versions, new_versions)
         return [results.get(key) for key in keys]
 
     def _read_local(
         self, keys: Sequence[str]
     ) -> tuple[dict[str, Record], dict[str, PendingWriteBack]]:
-        local = self._file.read_records(keys)
-        return local, self._file.pending_writes(list(local)) if local else {}
+        local = self.file.read_records(keys)
+        return local, self.file.pending_writes(list(local)) if local else {}
 
     def _read_versions(
         self, keys: Sequence[str]
     ) -> tuple[dict[str, OriginVersion], dict[str, int]]:
         # Read the floors last. A version that was removed in between is already in its floor.
-        return self._file.origin_versions(keys), self._file.read_floors(keys)
+        return self.file.origin_versions(keys), self.file.read_floors(keys)
 
     async def _read_origin(
         self, keys: Sequence[str], pending: Mapping[str, PendingWriteBack]
@@ -223,7 +223,7 @@ class OriginStore(FileStore):
             values = [e] * len(keys)
         if self.outage_reason and time.monotonic() - started_s > SLOW_FAILURE_S:
             self._fail_fast_until_s = time.monotonic() + SLOW_FAILURE_S
-        if self._file.is_from_first_release:
+        if self.file.is_from_first_release:
             # The first release set no TTLs at the origin, so a value without one may still expire.
             values = [
                 OriginValue(value.value, value.ttl_ms or None)
@@ -235,14 +235,14 @@ class OriginStore(FileStore):
 
     async def _detect_rollback(self) -> None:
         """Schedule lost writes again if the origin has reverted to older data."""
-        expected_marker = self._file.marker
+        expected_marker = self.file.marker
         if (
             self._retain_ms
             and expected_marker
             and (marker := await self._origin.get_marker(self._owner)) < expected_marker
         ):
             log.warning("the store has lost its latest writes: writing them again")
-            await self._write(self._file.requeue_after, marker)
+            await self._write(self.file.requeue_after, marker)
             self._rollback_count += 1
 
     def _is_own_value(self, pending: PendingWriteBack, origin_value: OriginValue | None) -> bool:
@@ -307,7 +307,7 @@ class OriginStore(FileStore):
             log_start=batch.log_start,
         )
         await self._write(
-            self._file.save_with_origin,
+            self.file.save_with_origin,
             local_batch,
             result.origin_versions,
             result.pending,
@@ -341,7 +341,7 @@ class OriginStore(FileStore):
             The pending writes of keys that are due or in `changed`, the origin versions of keys
             that are being deleted because they expired, and origin values that expired long ago.
         """
-        file = self._file
+        file = self.file
         due = file.due_writes(cluster_ms, PUT_CHUNK_SIZE) | file.pending_writes(list(changed))
         records = {key: write.record for key, write in due.items()} | dict(changed)
         origin_versions = file.origin_versions(
@@ -366,7 +366,7 @@ class OriginStore(FileStore):
                 result.origin_versions.append(
                     (
                         key,
-                        _reconcile(previous, origin_value, self._file.cluster_ms())[1] or previous,
+                        _reconcile(previous, origin_value, self.file.cluster_ms())[1] or previous,
                     )
                 )
             elif _digest_of(origin_value) != digest(pending.record.value):
@@ -394,7 +394,7 @@ class OriginStore(FileStore):
             self._record_sent(key, write.record, now_ms)
         results = await self._put_in_chunks(changes)
         if self._retain_ms and None in results:  # At least one write succeeded.
-            result.marker = max(now_ms, self._file.marker + 1)
+            result.marker = max(now_ms, self.file.marker + 1)
             # Ignoring a failure is safe: a missing marker only causes these writes to be resent.
             with suppress(StoreUnavailableError):
                 await self._origin.set_marker(self._owner, result.marker)
@@ -469,7 +469,7 @@ class OriginStore(FileStore):
         own_digests, ttl_ms = {value_digest for value_digest, _ in sent}, 0
         if origin_version is not None and origin_version.digest is not None:
             own_digests.add(origin_version.digest)
-            if origin_version.expires_ms and not sent and not self._file.is_from_first_release:
+            if origin_version.expires_ms and not sent and not self.file.is_from_first_release:
                 ttl_ms = max(0, origin_version.expires_ms - now_ms) + int(MAX_LAG_S * 1000)
         return OriginWrite(key, None, ttl_ms, frozenset(own_digests - {ABSENT_DIGEST}))
 
@@ -507,14 +507,14 @@ class OriginStore(FileStore):
             was_registered = await self._origin.register(self._owner)
             for warning in self._origin.warnings:
                 log.warning("%s", warning)
-            if not self._file.is_registered:
+            if not self.file.is_registered:
                 if was_registered:
                     log.warning(
                         "this node is registered in the store, but its data directory is new: "
                         "using higher versions so that none is reused"
                     )
                 versions_from = int(time.time() * 1000) if was_registered else 0
-                await self._write(self._file.mark_registered, versions_from)
+                await self._write(self.file.mark_registered, versions_from)
             self._registered = True
 
     async def _update_outage(self, results: Sequence[object]) -> None:

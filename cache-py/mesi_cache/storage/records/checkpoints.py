@@ -6,37 +6,25 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 
 from mesi_cache.config import Config
-from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.storage.database.file_store import FileStore
-from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.log.commit_log import CommitLog, wait_and_clear
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import LogStart, Store, StoreUnavailableError
+from mesi_cache.storage.store import (
+    DiskFullError,
+    LogStart,
+    StorageListener,
+    Store,
+    StoreUnavailableError,
+)
 
 log = logging.getLogger(__name__)
 
 CHECKPOINT_INTERVAL_S = 1.0
 SWEEP_INTERVAL_S = 0.01  # Between saves that work off a backlog of expired values.
 STORE_RETRY_S = 0.2
-
-
-@dataclass(frozen=True)
-class SaveInputs:
-    """The state of the rest of the node that a save depends on.
-
-    Attributes:
-        applied_rows: Returns the operation outcomes to include in each save.
-        may_save: Returns whether periodic saves and the save at shutdown may run.
-        may_collect: Returns whether a save may remove expired values and excess tombstones.
-    """
-
-    applied_rows: Callable[[], list[AppliedRow]] = list
-    may_save: Callable[[], bool] = lambda: True
-    may_collect: Callable[[], bool] = lambda: True
 
 
 class Checkpointer:
@@ -54,6 +42,7 @@ class Checkpointer:
         commit_log: CommitLog,
         unsaved: UnsavedWrites,
         read_cache: ReadCache,
+        listener: Callable[[], StorageListener],
     ) -> None:
         self._store = store
         self._log = commit_log
@@ -62,17 +51,13 @@ class Checkpointer:
         self._poll_interval_s = min(config.flush_ms / 1000, CHECKPOINT_INTERVAL_S)
         self._has_origin = config.has_origin
         self._directory = config.data_dir
-        self._inputs = SaveInputs()
+        self._listener = listener
         self.has_probed_store = not store.needs_save
-        self._save_error = ""  # Why the last save failed, or "" if it succeeded.
+        self._save_error: StoreUnavailableError | None = None  # None if the last save succeeded.
         self._logged_outage = ""  # The `outage_reason` that was logged last.
         # A task that needs both locks takes them in this order.
         self._checkpoint_lock = asyncio.Lock()
         self._save_lock = asyncio.Lock()
-
-    def use_inputs(self, inputs: SaveInputs) -> None:
-        """Connect the rest of the node, before the first save."""
-        self._inputs = inputs
 
     async def run(self) -> None:
         """Save logged records every second, or immediately if a write is waiting for it."""
@@ -80,7 +65,7 @@ class Checkpointer:
         checkpoint_at = loop.time()  # Start immediately, to probe the origin.
         while True:
             interval_s = self._poll_interval_s
-            if not self._inputs.may_save():
+            if not self._listener().may_save():
                 interval_s = SWEEP_INTERVAL_S
             elif loop.time() >= checkpoint_at:
                 await self._log.retry_deletions()
@@ -105,7 +90,7 @@ class Checkpointer:
         if not isinstance(self._store, FileStore):
             return
         try:
-            is_copying = not self._inputs.may_collect()
+            is_copying = not self._listener().may_collect()
             space = await self._store.reclaim_space(self._directory, expects_growth=is_copying)
         except (StoreUnavailableError, FileNotFoundError) as e:  # A save reports either of these.
             log.debug("cannot measure the free space: %s", e)
@@ -116,7 +101,7 @@ class Checkpointer:
 
     @property
     def _needs_sweep(self) -> bool:
-        return self._store.needs_sweep and self._inputs.may_collect()
+        return self._store.needs_sweep and self._listener().may_collect()
 
     async def checkpoint(self) -> bool:
         """Save all logged records to the store, and then delete their log segments.
@@ -144,18 +129,18 @@ class Checkpointer:
         async with self._save_lock:
             if self._log.is_stalled:
                 return False
-            position, inputs = self._log.appended, self._inputs
+            position, listener = self._log.appended, self._listener()
             batch = self._unsaved.batch(
-                inputs.applied_rows(), log_start, may_collect=inputs.may_collect()
+                listener.applied_rows(), log_start, may_collect=listener.may_collect()
             )
             await self._log.sync()
             try:
                 await self._store.save(batch)
             except StoreUnavailableError as e:
-                self._save_error = str(e)
+                self._save_error = e
                 self.log_outage_change()
                 return False
-            self._save_error = ""
+            self._save_error = None
             self.log_outage_change()
             for key, record in batch.records:
                 self._read_cache.put(key, record)  # A newer unsaved record takes precedence.
@@ -176,7 +161,7 @@ class Checkpointer:
 
     async def finish(self) -> None:
         """Make one attempt to save everything, at shutdown."""
-        if (self._unsaved.count or self._unsaved.last_uses) and self._inputs.may_save():
+        if (self._unsaved.count or self._unsaved.last_uses) and self._listener().may_save():
             await self.checkpoint()
 
     @asynccontextmanager
@@ -195,8 +180,10 @@ class Checkpointer:
     def outage_reason(self) -> str:
         """The reason why the store is unavailable, or "" if it is available."""
         # A full disk is not an outage. `MainMemory.warnings` reports it instead.
-        save_error = "" if self._save_error == DISK_FULL or self._log.is_full else self._save_error
-        return save_error or self._store.outage_reason
+        is_full = isinstance(self._save_error, DiskFullError) or self._log.is_full
+        return (
+            str(self._save_error) if self._save_error and not is_full else self._store.outage_reason
+        )
 
     def log_outage_change(self) -> None:
         """Log the beginning or the end of an outage, if the latest use of the store showed one."""

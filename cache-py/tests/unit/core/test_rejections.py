@@ -7,6 +7,7 @@ is true if the call had no effect and will not take effect later.
 from __future__ import annotations
 
 from cache_support.manual_network import ManualNetwork
+from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE
 from mesi_cache.core.messages import NoData
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Record, Write
 from mesi_cache.core.step import Found, Unavailable, WriteResult
@@ -17,7 +18,7 @@ UNREACHABLE = Unavailable(True, f"The key's home is not responding: {REASON}")
 
 def mark_unreachable(net: ManualNetwork, name: str, home: str) -> None:
     step = net.step()
-    net.machines[name].cache.mark_home_unreachable(step, home, REASON)
+    net.machines[name].cache.refuse_calls(step, home, f"{HOME_UNRESPONSIVE}: {REASON}")
     net.execute(name, step)
 
 

@@ -16,7 +16,7 @@ from mesi_cache.core.records import LogEntry, Outcome, Record
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
-from mesi_cache.storage.directory.data_dir import DirectoryInUseError, Identity, open_directory
+from mesi_cache.storage.directory.data_dir import Identity, open_directory
 from mesi_cache.storage.directory.epoch_file import EpochRecord, epoch_record_file
 from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.integrity.inspection import inspect
@@ -26,6 +26,7 @@ from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.store import LogStart, SaveBatch, StoreDamagedError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.system import files
+from mesi_cache.vendor.nodekit.system.data_dir import DirectoryInUseError
 from testkit.patches import failing
 
 RECORDS = {key: Record(f"value {key}".encode(), 1) for key in "abc"}

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from itertools import cycle
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import msgspec
@@ -27,7 +28,6 @@ from mesi_cache.storage.log.log_reader import read_log
 from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.records import checkpoints, transfer
-from mesi_cache.storage.records.checkpoints import SaveInputs
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
     SWEEP_BATCH_SIZE,
@@ -70,10 +70,14 @@ class RunningMemory:
         self.loaded: dict[str, LoadResult] = {}
         self.arrived = asyncio.Event()
         self.memory.start(
-            SaveInputs(applied_rows=lambda: [("a", 1, 2, Outcome("done", 2))]),
-            on_committed=self.committed.set,
-            on_loaded=self._on_loaded,
-            on_failure=lambda: pytest.fail("main memory has failed"),
+            SimpleNamespace(
+                applied_rows=lambda: [("a", 1, 2, Outcome("done", 2))],
+                may_save=lambda: True,
+                may_collect=lambda: True,
+                on_committed=self.committed.set,
+                on_loaded=self._on_loaded,
+                halt=lambda: pytest.fail("main memory has failed"),
+            )
         )
 
     def _on_loaded(self, records: Sequence[tuple[str, LoadResult]]) -> None:

@@ -77,7 +77,7 @@ async def test_collected_tombstones_raise_version_floor(
     for number, key in enumerate(keys):
         await save(backend, (key, Record(None, number + 1)), ("alive", Record(b"1", number + 1)))
     if isinstance(backend, SqliteStore):
-        row_count = len(backend._file.read_records(keys))
+        row_count = len(backend.file.read_records(keys))
     else:
         assert isinstance(backend, MemoryStore)
         row_count = len(backend._records) - 1
@@ -538,7 +538,7 @@ async def test_origin_versions_are_bounded_and_not_reused(
     backend, origin = origin_store
     for number in range(80):
         await save(backend, (f"k{number}", Record(b"1", 5)))
-    with sqlite3.connect(backend._file._writer.execute("PRAGMA database_list").fetchone()[2]) as db:
+    with sqlite3.connect(backend.file._writer.execute("PRAGMA database_list").fetchone()[2]) as db:
         assert db.execute("SELECT count(*) FROM known").fetchone()[0] <= 16
     for number in range(80):
         origin.values[f"k{number}"] = b"2"
