@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
+from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import CLIENTS, Message
 from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
@@ -34,7 +35,12 @@ from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store import RESERVED_PREFIX, AppliedRow, LoadResult, StoreUnavailableError
+from mesi_cache.storage.store import (
+    RESERVED_PREFIX,
+    LoadResult,
+    StorageListener,
+    StoreUnavailableError,
+)
 from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
@@ -49,8 +55,8 @@ TICK_INTERVAL_MS = 20  # The shortest interval between two ticks.
 STOPPING = "This node is stopping"
 
 
-class StepExecutor:
-    """The executor of the core's steps. It implements `Driver` and `StorageListener`.
+class StepExecutor(StorageListener):
+    """The executor of the core's steps. It implements `driver.Driver`.
 
     Attributes:
         tasks: The node's background tasks. If one of them raises, the node halts.

@@ -83,6 +83,7 @@ class MainMemory:
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
         self._tasks: BackgroundTasks | None = None  # None until `start`.
+        self._listener = StorageListener()
         self._write_log: WriteLog | None = None  # None with `--store=memory`.
         database = contents.database
         self.epoch_file = EpochFile(config, self._writer, str(database or ""))

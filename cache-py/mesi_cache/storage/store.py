@@ -165,17 +165,23 @@ def unix_ms() -> int:
 LoadResult = Record | None | StoreUnavailableError  # None if the key never existed.
 
 
-class StorageListener(Protocol):
-    """The running node, as its storage sees it. All methods are called on the event loop."""
+class StorageListener:
+    """The running node, as its storage sees it. All methods are called on the event loop.
+
+    The defaults apply until `MainMemory.start`.
+    """
 
     def applied_rows(self) -> list[AppliedRow]:
         """Return the operation outcomes to include in each save."""
+        return []
 
     def may_save(self) -> bool:
         """Return whether periodic saves and the save at shutdown may run."""
+        return True
 
     def may_collect(self) -> bool:
         """Return whether a save may remove expired values and excess tombstones."""
+        return True
 
     def on_committed(self) -> None:
         """Handle a sync or a save that has advanced `CommitLog.committed`."""
