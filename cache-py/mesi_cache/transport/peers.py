@@ -150,6 +150,8 @@ class Peers:
         self._unreachable: dict[str, LinkFailure] = {}  # The latest failure, by member.
         # The text of each kind of rejection since the last link, by member.
         self._rejections: dict[str, dict[Enum, str]] = {}
+        # Where each member was last dialed with a rejection. At a hint, another node may respond.
+        self._rejecting_urls: dict[str, str] = {}
 
     def connect(
         self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
@@ -238,7 +240,7 @@ class Peers:
     def urls_with_other_list(self) -> list[str]:
         """The URLs of the running peers that reject this node because of their member list."""
         return [
-            self.addresses[name]
+            self._rejecting_urls[name]
             for name, failure in sorted(self.links.missing.items())
             if failure.is_from_peer
             and failure.cause in (Rejection.OTHER_CLUSTER, Rejection.NOT_A_MEMBER)
@@ -320,10 +322,11 @@ class Peers:
 
     def _on_rejected(self, name: str, failure: LinkFailure) -> None:
         self._rejections.setdefault(name, {})[failure.cause] = failure.text
+        url = self._rejecting_urls[name] = self.links.current_urls[name]
         if failure.cause is Rejection.DUPLICATE:
             self._listener.on_conflict(f"{failure.text}: this is a copy of its data")
         elif failure.cause is Rejection.OTHER_CLUSTER:
-            self._listener.on_cluster_mismatch(self.addresses.get(name, name))
+            self._listener.on_cluster_mismatch(url)
         elif (
             failure.cause is Rejection.CLOCK_BEHIND
             and failure.is_from_peer

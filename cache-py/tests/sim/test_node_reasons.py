@@ -10,6 +10,7 @@ import pytest
 
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.core.replication.controller import NO_MAJORITY
 from mesi_cache.node.failover import Failover
 from mesi_cache.vendor.nodekit.lifecycle.facts import Reason
 
@@ -33,6 +34,11 @@ def test_longer_peer_list_leads_to_a_join(tmp_path: Path, size: int, added: int)
         cluster.create(added)
         newcomers, cluster.members = cluster.members, [*members, *cluster.members]
         cluster.list_members_as_peers()
+        for host in (members[-1], *newcomers):
+            host.start()
+        await asyncio.sleep(4)
+        reason = await read_reason(cluster, members[-1])
+        assert reason.startswith(NO_MAJORITY) if size == 3 else not reason
         cluster.start_all()
         await asyncio.sleep(6)
         for host in newcomers:

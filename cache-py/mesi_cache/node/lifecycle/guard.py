@@ -164,6 +164,15 @@ class DirectoryGuard(OpenDirectoryFacts):
 
     def _must_all_wait(self, peers: Sequence[Report]) -> bool:
         members = self._machine.membership.members.participants
+        if self._lifecycle.condition is Condition.INTACT:
+            # An additional node that was started with `--peers` is empty, but has lost nothing.
+            peers = [
+                peer
+                for peer in peers
+                if peer.member in self._lifecycle.record.sightings
+                or (name := Holders.from_report(peer).name) in members
+                or not is_initial_member(name)
+            ]
         return must_all_wait(self._holders(), self._lifecycle.condition, members, peers)
 
     def _may_continue_empty(self, peers: Sequence[Report]) -> bool:
@@ -294,7 +303,7 @@ class DirectoryGuard(OpenDirectoryFacts):
         )
         reason = lifecycle.not_ready_reason if is_blocked else None
         if reason is None and self._must_all_wait(lifecycle.running_peers()):
-            is_rejected = self._peers.urls_with_other_list
+            is_rejected = self._peers.urls_with_other_list and lifecycle.reason is not None
             wait = self.classify_mismatch() if is_rejected else Wait.SEVERAL_EMPTIED
             reason = self.explain(wait) + lifecycle.fresh_start
         self._conflicts.set_lasting(reason)
