@@ -11,7 +11,7 @@ cause one step of the core, which returns *effects*. `QueueNode.apply` carries t
 
 A *partition* is a group of queues that are replicated together. Each partition that this node leads
 has a `PartitionLeader`. Client operations accumulate there while earlier batches are in flight, and
-are then proposed together (see `batching.py`).
+are then proposed together (see `partition/batching.py`).
 
 A *position* is the number that identifies a node in the *ring*, the list of cluster members.
 """
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -66,6 +66,7 @@ from message_queue.node.lifecycle.recovery import (
     report_recovery,
     withdraw_copy,
 )
+from message_queue.node.lifecycle.repair import OpenDirectory
 from message_queue.node.pacing.spare_buffer import SpareBuffer
 from message_queue.node.pacing.sync_gathering import SyncGatherer
 from message_queue.node.pacing.tick_schedule import IDLE_TICK_MS, TickSchedule
@@ -94,7 +95,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.system.data_dir import DataDir
-from message_queue.vendor.nodekit.system.tasks import BackgroundTasks
+from message_queue.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +109,8 @@ AMPLE_SPACE_BYTES = 4 * MAX_QUEUED_BYTES
 class QueueNode:
     """One running node of the queue.
 
-    Create it with `open`, then call `attach` and `start`. Call `stop` to shut it down.
+    `server.start_node` calls `open`, `attach` and `start` in this order. `recovered` is the result
+    of `read_log`.
     """
 
     def __init__(
@@ -119,7 +121,9 @@ class QueueNode:
         events: EventHub,
         data_dir: DataDir[Identity],
         lifecycle: Lifecycle,
+        recovered: RecoveryResult,
     ) -> None:
+        self._data_dir = data_dir
         self.lifecycle = lifecycle
         self.config = config
         self.position = config.position
@@ -131,25 +135,33 @@ class QueueNode:
         self.peers = PeerTable.from_assignment(assignment, config)
         self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Completed with the reason for the first fatal failure. The server then shuts down."""
-        self.tasks = BackgroundTasks(self._on_task_failed)
+        self.tasks = halting("a background task", self._halt)
         self.spawn = self.tasks.spawn
         self.scheduler = StepScheduler()
         self.router = Router(self, slow_motion=config.classroom)
         self.stopping = False
         self.is_suspended = False
-        """Whether the data directory keeps the node from serving and replicating (see `repair`)."""
-        self.on_core_event: Callable[[CoreEvent], None] = lambda _: None
+        """Whether the data directory keeps the node from serving and replicating."""
         self.membership = ClusterMembership(self, assignment, data_dir.path)
         self.changed = asyncio.Event()
         """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
-        self.store: Store
-        self.disk: DiskMonitor
-        self.replicator: Replicator
-        self.links: PeerTransport[AnyMessage]
-        self._spare_buffer: SpareBuffer
-        self._peer_reader: PeerReader
+        self.store = Store(
+            data_dir.path / "log",
+            recovered,
+            segment_bytes=config.segment_bytes,
+            fsync=Fsync(config.fsync),
+            on_durable=self._on_durable,
+            on_halt=self._halt,
+            on_blocked=self._on_space_changed,
+            on_damage=self.report_damage,
+            on_damaged_segment=lambda segment: self.disk.on_damaged_segment(segment),
+            has_moved=data_dir.has_moved,
+            position=config.position,
+        )
+        self.disk: DiskMonitor = DiskMonitor(self.store, metrics, events)
+        self._peer_reader = PeerReader(self.store, self.spawn, self._on_page_read)
         self._proposer = Proposer(self)
-        self._sync_gatherer = SyncGatherer(self.position, lambda held: self.store.log.hold(held))
+        self._sync_gatherer = SyncGatherer(self.position, self.store.log.hold)
         self.flush_soon = self._proposer.add
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """The loop time at which each leaderless partition was first seen without a leader.
@@ -179,68 +191,37 @@ class QueueNode:
         self._takeover_turn = asyncio.Lock()
         """Limits all takeovers together to one chunk in each iteration of the event loop."""
 
-    @classmethod
-    async def open(
-        cls,
-        config: Config,
-        assignment: RingAssignment,
-        metrics: Metrics,
-        events: EventHub,
-        data_dir: DataDir[Identity],
-        lifecycle: Lifecycle,
-        recovered: RecoveryResult | None = None,
-    ) -> QueueNode:
-        """Create a node and recover its state from the data directory.
-
-        `recovered` is the log, if the caller has already read it.
+    async def open(self) -> None:
+        """Open the log, and create the replication core from its state.
 
         Raises:
             OSError: The data directory cannot be read or written.
         """
-        node = cls(config, assignment, metrics, events, data_dir, lifecycle)
-        is_copy = anchors.is_copy(data_dir.path)
-        node.store = await Store.open(
-            data_dir.path / "log",
-            segment_bytes=config.segment_bytes,
-            fsync=Fsync(config.fsync),
-            on_durable=node._on_durable,
-            on_halt=node._halt,
-            on_blocked=node._on_space_changed,
-            recovered=recovered,
-        )
-        recovered = node.store.recovered
+        store, path = self.store, self._data_dir.path
+        is_copy = anchors.is_copy(path)
+        await store.open()
         if is_copy:
-            await withdraw_copy(node.store, data_dir.path, events)
-        anchors.mark_original(data_dir.path)
+            await withdraw_copy(store, path, self.events)
+        anchors.mark_original(path)
         now_ms = monotonic_ms()
         replication = build_replication_config(
-            config,
-            assignment,
-            node.store,
-            incarnation=node.incarnation,
+            self.config,
+            self.membership.assignment,
+            store,
+            incarnation=self.incarnation,
             now_ms=now_ms,
             wall_ms=wall_ms(),
         )
-        node.replicator = HaltingReplicator(
-            replication,
-            node.store.states,
-            recovered.clock.cluster_ms,
-            now_ms,
-            node.store.log.halt,
+        self.replicator: Replicator = HaltingReplicator(
+            replication, store.states, store.recovered.clock.cluster_ms, now_ms, store.log.halt
         )
-        node._peer_reader = PeerReader(node.store, node.spawn, node._on_page_read)
-        node.store.on_damage = node.report_damage
-        node.disk = DiskMonitor(node.store, metrics, events)
-        node.store.compactor.on_damaged_segment = node.disk.on_damaged_segment
-        node.store.position = config.position
-        report_recovery(node.store, node.incarnation, node.disk, events)
-        return node
+        self.directory = OpenDirectory(self, self.lifecycle, self._data_dir)
+        report_recovery(store, self.incarnation, self.disk, self.events)
 
     def attach(self, links: PeerTransport[AnyMessage]) -> None:
         """Give the node its peer connections."""
-        self.links = links
+        self.links: PeerTransport[AnyMessage] = links
         self._spare_buffer = SpareBuffer(links.send_all, self.replicator.is_committed)
-        links.on_responses_lost = self._on_responses_lost
 
     def start(self) -> None:
         """Start the store and the timer loop."""
@@ -266,15 +247,19 @@ class QueueNode:
             leader.end(clean=False)
         await self.store.close()
 
-    def _on_task_failed(self, error: BaseException) -> None:
-        if not isinstance(error, OSError):  # A traceback indicates a bug.
-            log.error("a background task failed", exc_info=error)
-        self._halt(f"a background task failed: {error}")
-
     def _halt(self, reason: str) -> None:
         if not self.halted.done():
             log.critical("halting: %s", reason, extra={"event": "halted"})
             self.halted.set_result(reason)
+
+    def warnings(self) -> list[str]:
+        """Return the warnings for `/readyz` and the dashboard."""
+        return [
+            *self.directory.warnings(),
+            *self.disk.warnings(),
+            *self.memory.warnings(leader.machine for leader in self.leaders.values()),
+            *self.links.peer_warnings(),
+        ]
 
     def set_suspended(self, is_suspended: bool) -> None:
         """Stop or resume all steps of the core, which tolerates that like a paused process."""
@@ -385,7 +370,7 @@ class QueueNode:
             self.membership.on_ring_committed(effects.ring)
         for event in effects.events:
             self.report_event(event)
-            self.on_core_event(event)
+            self.directory.on_core_event(event)
 
     def report_event(self, event: CoreEvent) -> None:
         """Log, count and publish an event."""
@@ -560,7 +545,7 @@ class QueueNode:
             self.apply(self.replicator.on_peer_disconnected(position, monotonic_ms()))
         self.notify_change()
 
-    def _on_responses_lost(self, position: int) -> None:
+    def on_responses_lost(self, position: int) -> None:
         """End the consumes and publishes that wait for a peer, because their timeouts are long."""
         self.router.forwards.abandon(position, lambda op: type(op) in (Consume, Publish))
 

@@ -35,7 +35,7 @@ from message_queue.metrics import Metrics
 from message_queue.node.node import QueueNode
 from message_queue.node.routing.listing import collect
 from message_queue.step_scheduler import iter_chunks
-from message_queue.vendor.nodekit.lifecycle.facts import State
+from message_queue.vendor.nodekit.lifecycle.facts import Reason, State
 
 log = logging.getLogger(__name__)
 
@@ -294,20 +294,24 @@ class NodeService:
         if self._node.membership.departed:
             return "this node has left the cluster"
         if (reason := self._node.lifecycle.not_ready_reason) is not None:
-            absent = ", ".join(self._node.unreachable_members())
-            is_delayed = absent and self._node.lifecycle.state is State.REPAIRING
-            return f"{reason}, but has no link to {absent}" if is_delayed else reason
+            may_copy = self._node.lifecycle.reason in (Reason.AWAITING_COPY, Reason.COPYING)
+            return reason + (self._describe_absent(", but has no link to") if may_copy else "")
         now_s = asyncio.get_running_loop().time()
         leaderless = sum(
             now_s - since > LEADERLESS_GRACE_S for since in self._node.leaderless_since.values()
         )
         if not leaderless:
             return None if self._node.lifecycle.state is State.SERVING else "starting"
-        reason = f"{leaderless} of {PARTITIONS} partitions have no owner"
-        if unreachable := self._node.unreachable_members():
-            prefix = "a new cluster waits for" if self._is_new_cluster() else "no link to"
-            reason += f"; {prefix} {', '.join(unreachable)}"
-        return reason
+        prefix = "; a new cluster waits for" if self._is_new_cluster() else "; no link to"
+        return (
+            f"{leaderless} of {PARTITIONS} partitions have no owner{self._describe_absent(prefix)}"
+        )
+
+    def _describe_absent(self, prefix: str) -> str:
+        """Return `prefix` with the unreachable members and any rejection, or "" if there are none."""
+        absent = ", ".join(self._node.unreachable_members())
+        rejection = self._node.links.describe_rejection()
+        return absent and f"{prefix} {absent}" + (f" ({rejection})" if rejection else "")
 
     def _is_new_cluster(self) -> bool:
         """Return whether the cluster is still waiting for all its initial members to bootstrap."""

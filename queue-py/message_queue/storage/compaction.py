@@ -98,6 +98,7 @@ class Compactor:
         appended_cost: Returns the replay cost of all records appended since startup.
         clock: Returns the latest stored clock record.
         on_damage: Called with a partition and the LSNs that were found unreadable.
+        on_damaged_segment: Called once for each segment that is found damaged after startup.
         quarantine: The segments in which recovery found damage.
         snapshot_segments: The segments that the current snapshot depends on.
         initial_replay_cost: The cost of the records that recovery replayed.
@@ -114,14 +115,14 @@ class Compactor:
         appended_cost: Callable[[], int],
         clock: Callable[[], ClockRecord],
         on_damage: Callable[[int, Spans], None],
+        on_damaged_segment: Callable[[int], None],
         quarantine: set[int],
         snapshot_segments: frozenset[int],
         initial_replay_cost: int,
     ) -> None:
         self.compactions = 0
         self.snapshots = 0
-        self.on_damaged_segment: Callable[[int], None] = lambda _segment: None
-        """Called once for each segment that is found damaged after startup."""
+        self._on_damaged_segment = on_damaged_segment
         self._retry: tuple[float, int] | None = None
         """After a round without gain: the time of the next one, and the number of live puts."""
         self._log_sizes: deque[int] = deque(maxlen=IDLE_CHECKS)
@@ -162,7 +163,7 @@ class Compactor:
             log.error("%s %s", segment_path(self._log.directory, segment), problem)
             self._quarantine.add(segment)
             self._retry = None
-            self.on_damaged_segment(segment)
+            self._on_damaged_segment(segment)
 
     async def give_up(self, segment: int) -> None:
         """Report the live puts of a missing segment as unreadable, and retire that segment."""

@@ -32,14 +32,14 @@ import asyncio
 import errno
 import logging
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 from zlib import crc32
 
 import aiofiles
@@ -64,6 +64,7 @@ from message_queue.storage.segments import (
 )
 from message_queue.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from message_queue.vendor.nodekit.system.files import create_directory, unlink
+from message_queue.vendor.nodekit.system.tasks import halting
 
 logger = logging.getLogger(__name__)
 
@@ -128,6 +129,7 @@ class SegmentLog(Generic[T]):
         on_halt: Called at most once, with a reason. Nothing is reported afterward, and the process
             must exit.
         on_blocked: Called with `block_reason` whenever the state of `space` changes.
+        has_moved: Returns whether the data directory was moved or unmounted, so that it may return.
         reserve_bytes: The size of the reserve file.
     """
 
@@ -140,6 +142,7 @@ class SegmentLog(Generic[T]):
         on_durable: Callable[[list[WrittenRecord[T]]], None],
         on_halt: Callable[[str], None],
         on_blocked: Callable[[WriteBlockReason | None], None],
+        has_moved: Callable[[], bool] = lambda: False,
         reserve_bytes: int = RESERVE_BYTES,
     ) -> None:
         self.directory = directory
@@ -154,8 +157,7 @@ class SegmentLog(Generic[T]):
         """The number of batches that have been reported."""
         self.pending_reads = 0
         self.finished_reads = 0
-        self.has_moved: Callable[[], bool] = lambda: False
-        """Returns whether the data directory was moved or unmounted, so that it may return."""
+        self._has_moved = has_moved
         self._is_file_lost = False
         """Whether the open segment must be restored to its path before the next batch."""
         self._fsync = fsync
@@ -180,7 +182,7 @@ class SegmentLog(Generic[T]):
         self._writer: asyncio.Task[None] | None = None
         self._is_retrying = False
         """Whether the current batch has failed to be written at least once."""
-        self._periodic_tasks: list[asyncio.Task[None]] = []
+        self._periodic_tasks = halting("a periodic task of the log", self.halt)
         self._threaded_batches_left = 0
         """The number of batches still to be written by the thread because the disk was slow."""
         self._slow_sync_fraction = 0.0
@@ -209,19 +211,13 @@ class SegmentLog(Generic[T]):
         self._segment = max((last_segment, *self.sizes))
         await self._next_segment()
         await self.check_space()
-        self._writer = self.start_task(self._write_loop(), "writer")
-        self._periodic_tasks.append(self.start_task(self._monitor_loop(), "monitor"))
+        self._writer = halting("the log's writer", self.halt).spawn(self._write_loop())
+        self._periodic_tasks.spawn(self._monitor_loop())
 
     async def record_extent(self) -> None:
         """Start recording how far the log reaches. Call this while no batch is being written."""
         await self._extent.start()
-        self._periodic_tasks.append(self.start_task(self._extent.sync_periodically(), "extent"))
-
-    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Start a background task without which the log cannot work. Its failure halts the log."""
-        task = asyncio.create_task(work, name=name)
-        task.add_done_callback(self._on_task_done)
-        return task
+        self._periodic_tasks.spawn(self._extent.sync_periodically())
 
     def append(self, payload: bytes, token: T) -> None:
         """Queue a record, which `on_durable` later reports with `token`.
@@ -303,7 +299,7 @@ class SegmentLog(Generic[T]):
         path = segment_path(self.directory, self._segment)
         if not is_lost(path, self._descriptor):
             return False
-        if self.has_moved():
+        if self._has_moved():
             raise OSError(errno.ENOENT, "the data directory was moved or unmounted")
         create_directory(self.directory)
         move_to_quarantine(path, "it has replaced the open segment")
@@ -375,10 +371,7 @@ class SegmentLog(Generic[T]):
         """Write and sync the waiting records, then stop. Do not wait for a full disk to recover."""
         self._closing = True
         self._wake.set()
-        for task in self._periodic_tasks:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
+        await self._periodic_tasks.stop()
         if self._writer is not None:
             finished_tasks, _ = await asyncio.wait({self._writer}, timeout=2)
             if not finished_tasks:
@@ -500,10 +493,6 @@ class SegmentLog(Generic[T]):
                 return
         if self._fsync is not NEVER and not self._halted:
             await self._sync_now()
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.halt(f"the log's {task.get_name()} failed: {error!r}")
 
     def _take_batch(self) -> list[tuple[bytes, T]]:
         """Remove and return as many waiting records as fit into one write."""

@@ -9,7 +9,7 @@ import msgspec
 
 from message_queue.core.messages import Membership, is_valid_ring
 from message_queue.storage import legacy
-from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.config.errors import DirectoryError
 from message_queue.vendor.nodekit.formats import checked_json
 
 FILE_NAME: Final = "ring.json"
@@ -33,7 +33,7 @@ def read_ring(data_dir: Path) -> Membership | None:
     """Return the stored ring, or None if the ring has never changed.
 
     Raises:
-        ConfigError: The file is unreadable or invalid.
+        DirectoryError: The file is unreadable or invalid.
     """
     path = data_dir / FILE_NAME
     try:
@@ -41,7 +41,7 @@ def read_ring(data_dir: Path) -> Membership | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (msgspec.MsgspecError, OSError) as error:
-        raise ConfigError(f"cannot read {path}: {error}") from error
+        raise DirectoryError(f"cannot read {path}: {error}") from error
     if not is_valid_ring(ring):
-        raise ConfigError(f"{path} does not contain a valid ring")
+        raise DirectoryError(f"{path} does not contain a valid ring")
     return ring

@@ -52,10 +52,11 @@ from message_queue.storage.records import (
     replay_cost,
     stored_runs,
 )
-from message_queue.storage.recovery import RecoveryResult, prepare_log, recover
+from message_queue.storage.recovery import RecoveryResult, prepare_log
 from message_queue.storage.segments import log_position, segment_of, span_of
 from message_queue.vendor.nodekit.invariants import InvariantViolation
 from message_queue.vendor.nodekit.system.files import create_directory
+from message_queue.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +106,9 @@ class _AppendToken(Struct, frozen=True, gc=False):
 class Store:
     """The durable store of one node.
 
-    Create it with `Store.open`, then call `start`. All methods must be called on one event loop.
+    Call `open` and then `start`. All methods must be called on one event loop.
+
+    `recovered` is the result of `read_log`. See `SegmentLog` and `Compactor` for the callbacks.
     """
 
     def __init__(
@@ -118,6 +121,10 @@ class Store:
         on_durable: Callable[[int], None],
         on_halt: Callable[[str], None],
         on_blocked: Callable[[WriteBlockReason | None], None],
+        on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None,
+        on_damaged_segment: Callable[[int], None] = lambda _segment: None,
+        has_moved: Callable[[], bool] = lambda: False,
+        position: int | None = None,
     ) -> None:
         self.directory = directory
         self.recovered = recovered
@@ -138,20 +145,19 @@ class Store:
             on_durable=self._on_written,
             on_halt=self._on_log_halted,
             on_blocked=on_blocked,
+            has_moved=has_moved,
         )
         self._frames = _FrameCache(_FRAME_CACHE_BYTES)
         self._appended_cost = 0
         """The replay cost of all records appended since startup."""
         self._last_batch = 0
         """The number of the last batch that was appended, or 0. It only grows."""
-        self._maintenance_tasks: list[asyncio.Task[None]] = []
-        self.position: int | None = None
+        self._maintenance_tasks = halting("the compaction or the scan", self.log.halt)
+        self.position = position
         """This node's position, which distinguishes its own records from those of other leaders.
 
         A record from another leader is reported as durable first and indexed afterward.
         """
-        self.on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None
-        """Called with a partition and the LSNs that compaction found unreadable."""
         self.compactor = Compactor(
             self.log,
             self._index,
@@ -160,54 +166,28 @@ class Store:
             barrier=self.flush,
             appended_cost=lambda: self._appended_cost,
             clock=lambda: self._clock,
-            on_damage=lambda partition, lost: self.on_damage(partition, lost),
+            on_damage=on_damage,
+            on_damaged_segment=on_damaged_segment,
             quarantine=recovered.damaged.keys() - recovered.missing,
             snapshot_segments=recovered.snapshot_segments,
             initial_replay_cost=recovered.cost,
         )
 
-    @classmethod
-    async def open(
-        cls,
-        directory: Path,
-        *,
-        segment_bytes: int,
-        fsync: Fsync,
-        on_durable: Callable[[int], None],
-        on_halt: Callable[[str], None],
-        on_blocked: Callable[[WriteBlockReason | None], None],
-        recovered: RecoveryResult | None = None,
-    ) -> Store:
-        """Recover the store in `directory`, creating the directory if necessary.
-
-        `recovered` is the result of `read_log`, if the caller has already read the log.
-        See `SegmentLog` for the other arguments. Raise OSError if the disk fails.
-        """
-        await wrap(create_directory)(directory)
-        if recovered is None:
-            recovered = await asyncio.to_thread(recover, directory)
-        else:
-            await asyncio.to_thread(prepare_log, directory, recovered)
-        store = cls(
-            directory,
-            recovered,
-            segment_bytes=segment_bytes,
-            fsync=fsync,
-            on_durable=on_durable,
-            on_halt=on_halt,
-            on_blocked=on_blocked,
-        )
-        await store.log.start(recovered.sizes, recovered.crcs, recovered.last_segment)
+    async def open(self) -> None:
+        """Prepare the log for writing, and create its directory if necessary, or raise `OSError`."""
+        recovered = self.recovered
+        await wrap(create_directory)(self.directory)
+        await asyncio.to_thread(prepare_log, self.directory, recovered)
+        await self.log.start(recovered.sizes, recovered.crcs, recovered.last_segment)
         for record in recovered.withdrawn:
-            store.log.append(encode(record), _AppendToken(0, record))
+            self.log.append(encode(record), _AppendToken(0, record))
         if recovered.withdrawn:
             # The withdrawals must be durable before the evidence for them is replaced.
-            await store.flush()
-            await store.log.force_sync()
+            await self.flush()
+            await self.log.force_sync()
         if recovered.has_unusable_snapshot:
-            await store.compactor.drop_snapshot()
-        await store.log.record_extent()
-        return store
+            await self.compactor.drop_snapshot()
+        await self.log.record_extent()
 
     async def withdraw_all(self) -> None:
         """Stop counting toward any majority until each partition has been checked against peers.
@@ -223,20 +203,15 @@ class Store:
 
     def start(self) -> None:
         """Start compaction and the scan. Call this once the core has taken over `states`."""
-        scan = scan_periodically(self.log, self.compactor.quarantine)
-        self._maintenance_tasks = [
-            self.log.start_task(self.compactor.run(), "compactor"),
-            self.log.start_task(scan, "scan"),
-        ]
+        self._maintenance_tasks.spawn(self.compactor.run())
+        self._maintenance_tasks.spawn(scan_periodically(self.log, self.compactor.quarantine))
 
     async def close(self) -> None:
         """Flush and close the log. Write a snapshot first if the next startup would be slow."""
-        for task in self._maintenance_tasks:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
+        has_started = bool(self._maintenance_tasks.running)
+        await self._maintenance_tasks.stop()
         is_replay_slow = self.compactor.pending_replay_cost > _MIN_SHUTDOWN_SNAPSHOT_COST
-        if self._maintenance_tasks and is_replay_slow:
+        if has_started and is_replay_slow:
             try:
                 async with asyncio.timeout(_SHUTDOWN_SNAPSHOT_TIMEOUT_S):
                     await self.compactor.snapshot()

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from enum import StrEnum
 from typing import Generic, TypeVar
+from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
@@ -24,6 +26,7 @@ from message_queue.vendor.nodekit.http.auth import Tokens, access_digests
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.peers import connections
+from message_queue.vendor.nodekit.peers.handshake import LinkFailure
 
 LINK_PATH = "/peer/link"
 
@@ -38,6 +41,12 @@ MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
 
 M = TypeVar("M")
+
+
+class Rejection(StrEnum):
+    """The rejections that a node reacts to. Each phrase is part of the peer protocol."""
+
+    DEPARTED = "has left the cluster"
 
 
 class Hello(msgspec.Struct, frozen=True):
@@ -71,6 +80,8 @@ class PeerTransport(Generic[M]):
         may_be_new: Returns whether a ring change that this node has missed could have assigned a
             position. Such a peer is admitted, because it may bring the new ring.
         on_incoming: Called when a peer connects to this node.
+        on_responses_lost: Called when an incoming link opens or closes, because messages may have
+            been lost.
         scheduler: Flushes the messages from `send` at the end of the current step.
         slow_motion: Whether to use the slower timing of classroom mode.
         lifecycle: Sends and receives the reports about data directories.
@@ -91,17 +102,16 @@ class PeerTransport(Generic[M]):
         has_left: Callable[[int], bool] = lambda position: False,
         may_be_new: Callable[[int], bool] = lambda position: False,
         on_incoming: Callable[[Hello], None] = lambda hello: None,
+        on_responses_lost: Callable[[int], None] = lambda position: None,
         scheduler: StepScheduler | None = None,
         slow_motion: bool = False,
         tokens: Tokens | None = None,
         lifecycle: Lifecycle | None = None,
     ) -> None:
-        self._scheduler = scheduler if scheduler is not None else StepScheduler()
         self._me = me
         self._urls: dict[int, tuple[str, ...]] = {
             position: (url,) for position, url in urls.items()
         }
-        self._on_batch = on_batch
         self._on_up = on_up
         self._on_down = on_down
         self._secret = secret
@@ -110,8 +120,7 @@ class PeerTransport(Generic[M]):
         self._may_be_new = may_be_new
         self._on_incoming = on_incoming
         self._known_ids: dict[int, str] = {me.position: me.node_id}
-        self.on_responses_lost: Callable[[int], None] = lambda position: None
-        """Called when an incoming link opens or closes, because messages may have been lost."""
+        self._on_responses_lost = on_responses_lost
         self._started = False
         self._links: connections.PeerLinks[int, Hello, M] = connections.PeerLinks(
             "message_queue",
@@ -120,14 +129,15 @@ class PeerTransport(Generic[M]):
             message_type=message_type,
             key_of=lambda hello: hello.position,
             admit=lambda hello, _: self._rejection_reason(hello),
-            on_batch=self._handle_frame,
+            on_batch=lambda link, messages: on_batch(link.key, link.hello.incarnation, messages),
             on_up=self._handle_link_up,
             on_down=self._handle_link_down,
+            rejections=Rejection,
             on_rejected=self._handle_rejection,
             secret=secret,
             client_ssl=client_ssl,
             versions=VERSIONS,
-            schedule_flush=self._scheduler.at_end,
+            schedule_flush=(scheduler or StepScheduler()).at_end,
             slow_motion=slow_motion,
             name_of=lambda hello: hello.node_id,
             access_digests=lambda: access_digests(tokens),
@@ -161,6 +171,14 @@ class PeerTransport(Generic[M]):
     def incoming(self) -> list[connections.Link[int, Hello, M]]:
         """The links that peers have opened to this node."""
         return list(self._links.incoming.values())
+
+    def describe_rejection(self) -> str | None:
+        """Return the address and the reason of a peer that rejects this node, if there is one."""
+        for position, failure in self._links.missing.items():
+            if failure.is_from_peer:
+                address = urlsplit(self._links.current_urls[position]).netloc
+                return f"{address} rejects this node: {failure.text}"
+        return None
 
     def update_metrics(self, metrics: Metrics) -> None:
         """Copy the links' counters into `metrics`."""
@@ -213,28 +231,28 @@ class PeerTransport(Generic[M]):
             raise ApiError(403, "Cluster secret required")  # Reveal nothing else to a non-peer.
         return await self._links.accept(request)
 
-    def _handle_frame(self, link: connections.Link[int, Hello, M], messages: Sequence[M]) -> None:
-        self._on_batch(link.key, link.hello.incarnation, messages)
-
     def _handle_link_up(self, link: connections.Link[int, Hello, M]) -> None:
         if link.is_outgoing:
             self._on_up(link.hello)
         else:
             self._on_incoming(link.hello)
-            self.on_responses_lost(link.key)
+            self._on_responses_lost(link.key)
 
     def _handle_link_down(self, link: connections.Link[int, Hello, M]) -> None:
         if link.is_outgoing:
             self._on_down(link.key)
         else:
-            self.on_responses_lost(link.key)
+            self._on_responses_lost(link.key)
 
     def _rejection_reason(self, hello: Hello) -> str | None:
         """Return the reason for rejecting a node as a peer, or None to admit it."""
         if hello.cluster != self._me.cluster:
-            return f"it belongs to cluster {hello.cluster}, this node to {self._me.cluster}"
+            return (
+                f"{hello.node_id!r} and {self._me.node_id!r} were first started with a different "
+                "number of --peers, --replication_factor or --virtual_nodes"
+            )
         if self._has_left(hello.position):
-            return _left_reason(hello.position)
+            return f"node {hello.position} {Rejection.DEPARTED}"  # Release 0.5.0 compares it all.
         if hello.position == self._me.position:
             return (
                 f"{hello.node_id!r} and {self._me.node_id!r} both claim position {hello.position}: "
@@ -247,14 +265,6 @@ class PeerTransport(Generic[M]):
             return f"position {hello.position} is {known_id!r}, not {hello.node_id!r}"
         return None
 
-    def _handle_rejection(self, position: int, reason: str) -> None:
-        if reason == _left_reason(self._me.position):
+    def _handle_rejection(self, position: int, failure: LinkFailure) -> None:
+        if failure.cause is Rejection.DEPARTED and failure.is_from_peer:
             self._on_left(position)
-
-
-def _left_reason(position: int) -> str:
-    """Return the rejection reason for a node that has left.
-
-    This text is part of the peer protocol. The rejected node compares it to learn that it has left.
-    """
-    return f"node {position} has left the cluster"

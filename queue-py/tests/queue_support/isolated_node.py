@@ -8,20 +8,26 @@ from pathlib import Path
 
 from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
-from message_queue.node.lifecycle.directory import NodeDirectory
+from message_queue.node.lifecycle.startup import ClosedDirectory
 from message_queue.node.node import QueueNode
-from message_queue.node.ring.bootstrap import identity, initial_assignment
-from message_queue.storage.data_dir import open_data_dir
+from message_queue.node.ring.bootstrap import RingAssignment, identity, initial_assignment
+from message_queue.storage.data_dir import Identity, open_data_dir
+from message_queue.storage.recovery import read_log
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection
-from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from message_queue.vendor.nodekit.system.data_dir import DataDir
 
 
-def intact_lifecycle(config: Config) -> Lifecycle:
-    """Return the lifecycle for a node whose peer links carry no reports about directories."""
-    lifecycle = NodeDirectory(config).lifecycle
+async def open_node(
+    config: Config, assignment: RingAssignment, data_dir: DataDir[Identity]
+) -> QueueNode:
+    """Open a node whose peer links carry no reports about directories."""
+    lifecycle = ClosedDirectory(config, None).lifecycle
     lifecycle.update(Inspection(Condition.INTACT))
-    return lifecycle
+    recovered = read_log(data_dir.path / "log")
+    node = QueueNode(config, assignment, Metrics(), EventHub(), data_dir, lifecycle, recovered)
+    await node.open()
+    return node
 
 
 @asynccontextmanager
@@ -33,9 +39,7 @@ async def isolated_node(directory: Path) -> AsyncIterator[QueueNode]:
     assignment = initial_assignment(config)
     assert assignment is not None
     data_dir = open_data_dir(directory, identity(config, assignment))
-    node = await QueueNode.open(
-        config, assignment, Metrics(), EventHub(), data_dir, intact_lifecycle(config)
-    )
+    node = await open_node(config, assignment, data_dir)
     yield node
     await node.store.close()
     data_dir.close()

@@ -18,7 +18,9 @@ from message_queue.core.messages import (
     put_entry,
 )
 from message_queue.core.replication import PartitionState
+from message_queue.core.sequence_sets import Spans
 from message_queue.storage.log import Fsync
+from message_queue.storage.recovery import read_log
 from message_queue.storage.store import Store
 from testkit.cluster import until
 
@@ -33,18 +35,22 @@ class StoreHarness:
         self.segment_bytes = segment_bytes
         self.durable = 0
         self.batch = 0
+        self.damage: list[tuple[int, Spans]] = []
         self.store: Store
 
     async def open(self) -> StoreHarness:
         """Open or reopen the store."""
-        self.store = await Store.open(
+        self.store = Store(
             self.directory,
+            read_log(self.directory),
             segment_bytes=self.segment_bytes,
             fsync=Fsync.NEVER,
             on_durable=self.on_durable,
             on_halt=pytest.fail,
             on_blocked=lambda _: None,
+            on_damage=lambda partition, lost: self.damage.append((partition, lost)),
         )
+        await self.store.open()
         self.durable = self.batch = 0
         return self
 

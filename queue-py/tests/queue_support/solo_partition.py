@@ -54,6 +54,7 @@ from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.partition_leader import PartitionLeader
 from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.storage.log import Fsync
+from message_queue.storage.recovery import read_log
 from message_queue.storage.store import Store
 from testkit.cluster import waiting
 
@@ -91,14 +92,16 @@ class SoloNode:
         assert not [f for f in failures if isinstance(f, Exception)]
 
     async def open(self, directory: Path) -> None:
-        self.store = await Store.open(
+        self.store = Store(
             directory,
+            read_log(directory),
             segment_bytes=1 << 20,
             fsync=Fsync.NEVER,
             on_durable=self.on_durable,
             on_halt=pytest.fail,
             on_blocked=lambda _: None,
         )
+        await self.store.open()
 
     async def lead(self, queue: str) -> PartitionLeader:
         """Return the leader of a queue's partition, building it the way `QueueNode` does."""

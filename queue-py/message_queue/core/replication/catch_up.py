@@ -66,6 +66,11 @@ class CatchUp:
         """The epoch of the seal that is being installed."""
         return self._seal.epoch
 
+    @property
+    def source(self) -> int | None:
+        """The leader from which bodies are being fetched, or None if no body is missing."""
+        return None if self._fetch.done else leader_of(self._seal.epoch)
+
     def on_later_seal(self, seal: Seal) -> None:
         """Stop needing the puts that another seal of the same epoch shows as acked.
 

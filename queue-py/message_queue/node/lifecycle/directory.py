@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -13,11 +16,43 @@ from message_queue.core.messages import RING_PARTITION, Membership, is_valid_rin
 from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.proof import find_unproven, required_partitions
 from message_queue.core.replication import PartitionState
+from message_queue.vendor.nodekit.lifecycle.directory import DirectoryFacts
 from message_queue.vendor.nodekit.lifecycle.facts import Condition, Report
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from message_queue.vendor.nodekit.system import remedies
 
 SERVICE: Final = "message_queue"
-ACCEPT_COMMAND: Final = "`message-queue doctor --accept_data_loss`"
+_RESTORE: Final = (
+    "Put this node's latest files back. If they are lost and no repair is possible, stop the node "
+    "and run {accept_command}"
+)
+
+
+class Obstacle(Enum):
+    """The queue's own reasons why a node cannot copy its data. A value is a message's template."""
+
+    NO_RING = "Start the nodes in --join"
+    OTHER_LINEAGE = (
+        "It belongs to another cluster than the directories of its peers. Restart the node with "
+        "its own directory, or with an empty one if that is lost"
+    )
+    PEERS_MISSING = "A repair needs the nodes at {peers} to run with intact data. " + _RESTORE
+    ONLY_COPY = "No other node has a copy. " + _RESTORE
+    # The start has bound the directory to the wrong flags, so these two remedies delete it.
+    NOT_A_MEMBER = (
+        "The running cluster does not list {config.node_id}, and its stored member list applies "
+        "instead of --peers. To add this node, stop it, delete {config.data_dir}, and start it "
+        "with --join={peers} instead of --peers"
+    )
+    REJECTED = (
+        "The node at {peers}. Stop this node, delete {config.data_dir}, and start it with the "
+        "--id, --peers and other flags of the member that it replaces"
+    )
+
+
+def format_accept_command(directory: Path) -> str:
+    """Return the command with which an operator accepts the loss of a directory's data."""
+    return remedies.command("doctor", "--data_dir", directory, "--accept_data_loss")
 
 
 class Holdings(msgspec.Struct, frozen=True):
@@ -61,50 +96,58 @@ def read_holdings(reports: Sequence[Report]) -> Iterator[tuple[Report, Holdings]
                 yield report, holdings
 
 
-class NodeDirectory:
-    """A node's `Lifecycle`, together with the queue's rule for a repair.
+class NodeDirectory(DirectoryFacts):
+    """The queue's rule for a repair, which `ClosedDirectory` and `OpenDirectory` share."""
 
-    Attributes:
-        holdings: Returns what the directory holds now.
-        on_unproven: Receives the partitions that the running peers cannot restore, whenever the
-            lifecycle has needed a proof.
-    """
+    def __init__(self, config: Config, lifecycle: Lifecycle) -> None:
+        self.lifecycle = lifecycle
+        self._config = config
+        self._blocking_peers = ""
+        """The description of the peers that the message of the latest `Obstacle` names."""
 
-    def __init__(self, config: Config) -> None:
-        self.holdings: Callable[[], Holdings] = Holdings
-        self.on_unproven: Callable[[frozenset[int]], None] = lambda _: None
-        self.lifecycle = Lifecycle(
-            config.data_dir,
-            SERVICE,
-            config.node_id,
-            find_missing_proof=self._find_missing_proof,
-            may_bootstrap=not config.join,
-            require_prepared=config.require_prepared_dir,
+    @abstractmethod
+    def holdings(self) -> Holdings:
+        """Return what the directory holds now."""
+
+    def _on_unproven(self, partitions: frozenset[int]) -> None:
+        """Take the partitions that the running peers cannot restore, after each attempted proof."""
+
+    def may_bootstrap(self) -> bool:
+        """Return whether the node is an initial member."""
+        return not self._config.join
+
+    def detail(self) -> bytes:
+        """Return the encoded holdings."""
+        return msgspec.msgpack.encode(self.holdings())
+
+    def explain(self, reason: Enum) -> str:
+        """Return the message for an `Obstacle`."""
+        return str(reason.value).format(
+            config=self._config,
+            peers=self._blocking_peers,
+            accept_command=format_accept_command(self._config.data_dir),
         )
-        self.lifecycle.detail = lambda: msgspec.msgpack.encode(self.holdings())
 
-    def _find_missing_proof(self, reports: Sequence[Report]) -> str | None:
+    def find_missing_proof(self, reports: Sequence[Report]) -> Obstacle | None:
+        """Return why the running peers cannot restore this node's partitions, or None."""
         lifecycle, own, peers = self.lifecycle, self.holdings(), list(read_holdings(reports))
         has_cluster_id = lifecycle.record.cluster_id or any(each.cluster_id for each in reports)
         is_copying = lifecycle.condition in (Condition.EMPTY, Condition.INCOMPLETE)
         # Until a bootstrap or an upgrade has finished, only the rules of elections apply.
         if is_copying and not has_cluster_id:
-            self.on_unproven(frozenset())
+            self._on_unproven(frozenset())
             return None
         rings = [each.ring for each in (own, *(each for _, each in peers)) if each.ring is not None]
         if not rings:
-            return "Start the nodes in --join"
+            return Obstacle.NO_RING
         ring = max(rings, key=lambda ring: ring.version)
         positions = {member.id: position for position, member in nodes(ring).items()}
         position = own.position if own.position >= 0 else positions.get(lifecycle.record.member, -1)
         sources = [holdings for report, holdings in peers if report.condition.is_current]
         unproven = find_unproven(ring, position, {each.position: each.complete for each in sources})
-        self.on_unproven(frozenset(unproven))
+        self._on_unproven(frozenset(unproven))
         if own.lineage and any(each.lineage not in (0, own.lineage) for each in sources):
-            return (
-                "It belongs to another cluster than the directories of its peers. Restart the node "
-                "with its own directory, or with an empty one if that is lost"
-            )
+            return Obstacle.OTHER_LINEAGE
         needed = set(unproven)
         if is_copying:
             # A joining node copies from owners, so it can proceed while another member is down.
@@ -113,13 +156,5 @@ class NodeDirectory:
         if not needed:
             return None
         absent = sorted({node for partition in needed for node in unproven[partition]})
-        addresses = ", ".join(nodes(ring)[node].addr for node in absent)
-        cause = (
-            f"A repair needs the nodes at {addresses} to be running with intact data"
-            if absent
-            else "No other node has a copy"
-        )
-        return (
-            f"{cause}. Put this node's latest directory or its missing files back. If they are "
-            f"lost and no repair is possible, stop the node and run {ACCEPT_COMMAND}"
-        )
+        self._blocking_peers = ", ".join(nodes(ring)[node].addr for node in absent)
+        return Obstacle.PEERS_MISSING if absent else Obstacle.ONLY_COPY

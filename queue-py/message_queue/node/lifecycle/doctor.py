@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from message_queue.core.messages import RING_PARTITION
 from message_queue.core.placement.proof import required_partitions
-from message_queue.node.lifecycle.directory import SERVICE
+from message_queue.node.lifecycle.directory import SERVICE, format_accept_command
 from message_queue.storage.integrity.inspection import inspect_log
 from message_queue.storage.integrity.metadata_repair import read_intact_metadata
 from message_queue.storage.integrity.salvage import LOSS_FILE, read_loss, read_salvageable, salvage
@@ -49,7 +49,7 @@ def _examine(directory: Path) -> Findings:
         return Findings(
             replace(inspection, problem=f"The node has continued after a loss: {problem}"),
             member,
-            next_step="Run this command with --accept_data_loss to end the node's warning.",
+            next_step=f"Run {format_accept_command(directory)} to end the node's warning.",
         )
     return Findings(inspection, member)
 

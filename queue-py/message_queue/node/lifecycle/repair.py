@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from enum import Enum
+from typing import Final, Protocol
 
 from message_queue.clock import monotonic_ms
 from message_queue.core.messages import ReplicaStatus
@@ -19,15 +21,31 @@ from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.proof import has_single_copies, required_partitions
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import CoreEvent
-from message_queue.node.lifecycle.directory import ACCEPT_COMMAND, Holdings, NodeDirectory
-from message_queue.node.node import QueueNode
+from message_queue.metrics import Metrics
+from message_queue.node.lifecycle.directory import (
+    Holdings,
+    NodeDirectory,
+    Obstacle,
+    format_accept_command,
+    read_holdings,
+)
+from message_queue.node.ring.membership import ClusterMembership, MemberNode
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.integrity import anchors
 from message_queue.storage.integrity.inspection import describe_repair, describe_segments
 from message_queue.storage.integrity.salvage import read_loss, record_loss
+from message_queue.storage.store import Store
+from message_queue.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
 from message_queue.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
-from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
+from message_queue.vendor.nodekit.lifecycle.facts import (
+    Condition,
+    Inspection,
+    Reason,
+    Report,
+    State,
+)
+from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
 
 log = logging.getLogger("message_queue.node.repair")
@@ -38,18 +56,31 @@ MIN_UPDATE_INTERVAL_S: Final = 0.02
 _LOSS_EVENTS: Final = ("damaged", "rolled_back")
 
 
-class RepairSupervisor:
-    """The source of a running node's inspections, which also acts on the lifecycle's decisions."""
+class RepairingNode(MemberNode, Protocol):
+    """The part of `QueueNode` that `OpenDirectory` uses."""
+
+    store: Store
+    metrics: Metrics
+    membership: ClusterMembership
+
+    def set_suspended(self, is_suspended: bool) -> None:
+        """Stop or resume all steps of the core."""
+
+    def report_event(self, event: CoreEvent) -> None:
+        """Log, count and publish an event."""
+
+
+class OpenDirectory(NodeDirectory, OpenDirectoryFacts):
+    """The directory of a running node, which supplies the facts and acts on each decision."""
 
     def __init__(
-        self, node: QueueNode, directory: NodeDirectory, data_dir: DataDir[Identity]
+        self, node: RepairingNode, lifecycle: Lifecycle, data_dir: DataDir[Identity]
     ) -> None:
+        super().__init__(node.config, lifecycle)
         self._node = node
-        self._directory = directory
-        self._lifecycle = directory.lifecycle
         self._data_dir = data_dir
         self._has_changed = asyncio.Event()
-        self._is_empty = self._lifecycle.condition is Condition.EMPTY
+        self._is_empty = self.lifecycle.condition is Condition.EMPTY
         """Whether no partition has arrived yet. Until then, the peers expect the old directory."""
         self._remaining = self._find_remaining()
         """The required partitions for which the node is not durably a voter."""
@@ -59,41 +90,88 @@ class RepairSupervisor:
         """The description of a loss that no operator has accepted, or ""."""
 
     async def start(self) -> None:
-        """Take over from `Startup`. Call this before the node's links open."""
-        node, directory, lifecycle = self._node, self._directory, self._lifecycle
-        core = node.replicator
-        directory.holdings = lambda: Holdings.from_states(
-            node.position, core.ring, node.store.states
-        )
-        directory.on_unproven = self._on_unproven
-        lifecycle.members = self._list_members
+        """Take over from `ClosedDirectory`. Call this before the node's links open."""
+        node, lifecycle = self._node, self.lifecycle
+        lifecycle.open(self)
         if lifecycle.condition in (Condition.DAMAGED, Condition.OUTDATED):
             self._report_repair()
             lifecycle.renew(self._inspect())  # Opening the log has stored the withdrawals.
-        lifecycle.on_change, node.on_core_event = self._on_change, self._on_core_event
-        node.store.log.has_moved = self._data_dir.has_moved
         self._update()
-        self._on_change()
-        await lifecycle.start(lambda: node.store.log.synced_position, self._data_dir.has_moved)
+        self.on_change()
+        await lifecycle.wait_until_recorded()
         node.spawn(self._follow_repair())
         node.spawn(self._watch_files())
 
     def warnings(self) -> list[str]:
         """Return the warnings for `/readyz` and the dashboard."""
-        remedy = f"Stop the node and run {ACCEPT_COMMAND} to acknowledge this"
-        return [f"Messages may have been lost: {self._loss}. {remedy}."] if self._loss else []
+        if not self._loss:
+            return []
+        return [
+            f"Messages may have been lost: {self._loss}. Stop the node and run "
+            f"{format_accept_command(self._data_dir.path)} to acknowledge this."
+        ]
 
-    def _list_members(self) -> list[str]:
+    def holdings(self) -> Holdings:
+        """Return what the open store holds."""
+        return Holdings.from_states(
+            self._config.position, self._node.replicator.ring, self._node.store.states
+        )
+
+    def position(self) -> int:
+        """Return how far the log is synced."""
+        return self._node.store.log.synced_position
+
+    def has_moved(self) -> bool:
+        """Return whether the directory was renamed or unmounted."""
+        return self._data_dir.has_moved()
+
+    def find_missing_proof(self, reports: Sequence[Report]) -> Obstacle | None:
+        """Return why the node must wait. A rejection explains a wait, but never causes one."""
+        obstacle = super().find_missing_proof(reports)
+        return obstacle and (self._find_rejection() or obstacle)
+
+    def repair_status(self) -> Enum:
+        """Return whether a leader is sending a partition's messages, or why none is."""
+        reachable = self._node.links.connected - self._node.peers.silent
+        if any(
+            replica.catch_up is not None and replica.catch_up.source in reachable
+            for replica in self._node.replicator.replicas.values()
+        ):
+            return Reason.COPYING
+        return self._find_rejection() or Reason.AWAITING_COPY
+
+    def _find_rejection(self) -> Obstacle | None:
+        """Return why the running cluster rejects this node, if the node's directory is empty."""
+        config, rejection = self._config, self._node.links.describe_rejection()
+        members = [report for report in self.lifecycle.running_peers() if report.cluster_id]
+        is_admitted = any(config.node_id in report.processes for report in members)
+        if not (self._is_empty and members and rejection) or is_admitted:
+            return None
+        addresses = {
+            member.addr
+            for _, peer in read_holdings(members)
+            if peer.ring
+            for member in nodes(peer.ring).values()
+        }
+        is_named = any(config.node_id in report.members for report in members)
+        if is_named or str(config.public_addr) in addresses:
+            self._blocking_peers = rejection
+            return Obstacle.REJECTED
+        self._blocking_peers = ",".join(sorted(addresses))
+        return Obstacle.NOT_A_MEMBER
+
+    def members(self) -> list[str]:
+        """Return the IDs of the ring's members."""
         names = {
             self._node.peers.ids.get(position, "") for position in nodes(self._node.replicator.ring)
         }
         if "" in names:  # The initial ring has no names, so a restart forgets them.
-            names.update(self._lifecycle.record.sightings)
+            names.update(self.lifecycle.record.sightings)
         return sorted(names)
 
     def _find_remaining(self) -> set[int]:
         core = self._node.replicator
-        required = required_partitions(core.ring, self._node.position)
+        required = required_partitions(core.ring, self._config.position)
         return {each for each in required if core.state(each).status is not ReplicaStatus.VOTER}
 
     def _inspect(self) -> Inspection:
@@ -108,11 +186,11 @@ class RepairSupervisor:
         return Inspection(Condition.INTACT, position)
 
     def _update(self) -> None:
-        inspection, previous = self._inspect(), self._lifecycle.inspection
+        inspection, previous = self._inspect(), self.lifecycle.inspection
         if (inspection.condition, inspection.problem) != (previous.condition, previous.problem):
-            self._lifecycle.update(inspection)
-            self._lifecycle.announce()  # The holdings have changed, even if the state has not.
-        is_new = self._lifecycle.state is State.BOOTSTRAPPING
+            self.lifecycle.update(inspection)
+            self.lifecycle.announce()  # The holdings have changed, even if the state has not.
+        is_new = self.lifecycle.state is State.BOOTSTRAPPING
         count = 0 if is_new else sum(partition < PARTITIONS for partition in self._remaining)
         self._node.metrics.partitions_repairing = count
 
@@ -121,15 +199,17 @@ class RepairSupervisor:
         continues = self._loss and has_single_copies(self._node.replicator.ring)
         self._node.replicator.set_unproven(frozenset() if continues else partitions)
 
-    def _on_change(self) -> None:
-        state, condition = self._lifecycle.state, self._lifecycle.condition
+    def on_change(self) -> None:
+        """Suspend or resume the node."""
+        state, condition = self.lifecycle.state, self.lifecycle.condition
         may_copy = condition is Condition.EMPTY and state is not State.WAITING
         self._node.set_suspended(state is State.REFUSED or not (condition.is_current or may_copy))
         if state is State.SERVING:
             self._on_unproven(frozenset())
         self._has_changed.set()
 
-    def _on_core_event(self, event: CoreEvent) -> None:
+    def on_core_event(self, event: CoreEvent) -> None:
+        """Note a loss, or the progress of a repair."""
         is_only_copy = event.name == "damaged" and has_single_copies(self._node.replicator.ring)
         if is_only_copy or event.name == "puts_lost":
             self._loss = self._loss or f"{self._node.store.directory} had damaged records"
@@ -139,15 +219,14 @@ class RepairSupervisor:
         self._has_changed.set()
 
     def _report_repair(self) -> None:
-        reason = self._lifecycle.not_ready_reason
-        if self._lifecycle.state is State.REPAIRING:
-            log.warning("%s", reason)
-        if self._lifecycle.condition is Condition.OUTDATED:
+        if self.lifecycle.state is State.REPAIRING:
+            log.warning("%s", self.lifecycle.not_ready_reason)
+        if self.lifecycle.condition is Condition.OUTDATED:
             self._node.report_event(CoreEvent("rolled_back", 0, 0, "the directory is outdated"))
 
     async def _follow_repair(self) -> None:
         """Start the repair of an outdated directory, and report the progress of any repair."""
-        node, lifecycle = self._node, self._lifecycle
+        node, lifecycle = self._node, self.lifecycle
         while True:
             self._has_changed.clear()
             if (lifecycle.state, lifecycle.condition) == (State.REPAIRING, Condition.OUTDATED):
@@ -158,7 +237,7 @@ class RepairSupervisor:
                 self._remaining = self._find_remaining()
                 lifecycle.renew(self._inspect())
             remaining = self._find_remaining()
-            has_first_data = self._is_empty and bool(self._directory.holdings().complete)
+            has_first_data = self._is_empty and bool(self.holdings().complete)
             if self._remaining - remaining or has_first_data:
                 await node.store.flush()  # A seal is applied before it is durable.
                 self._is_empty &= not has_first_data
@@ -202,7 +281,7 @@ class RepairSupervisor:
         self._missing_since_s = {each: self._missing_since_s.get(each, now_s) for each in missing}
         self._update()
         is_due = missing and now_s - max(self._missing_since_s.values()) >= PROOF_DELAY_S
-        if is_due and self._lifecycle.state is State.REPAIRING:
+        if is_due and self.lifecycle.state is State.REPAIRING:
             self._report_repair()
             for segment in missing:
                 await self._node.store.compactor.give_up(segment)

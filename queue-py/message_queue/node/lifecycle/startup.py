@@ -16,7 +16,6 @@ from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.proof import find_unproven, has_single_copies, required_partitions
 from message_queue.node.lifecycle.directory import SERVICE, Holdings, NodeDirectory, read_holdings
 from message_queue.node.ring import bootstrap
-from message_queue.storage.data_dir import check_identity
 from message_queue.storage.integrity.inspection import inspect_log
 from message_queue.storage.integrity.metadata_repair import read_intact_metadata
 from message_queue.storage.integrity.salvage import record_loss, salvage
@@ -28,6 +27,7 @@ from message_queue.vendor.nodekit.lifecycle import gate
 from message_queue.vendor.nodekit.lifecycle.disk.errors import is_busy
 from message_queue.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from message_queue.vendor.nodekit.system import remedies
 from message_queue.vendor.nodekit.system.data_dir import is_in_use
 
 log = logging.getLogger("message_queue.node.startup")
@@ -36,22 +36,30 @@ SURVEY_S: Final = 0.25
 """How long a node waits for its peers' reports before it writes to an intact directory."""
 
 
-class Startup:
-    """The inspections of one start, and the contact with the peers in the meantime."""
+class ClosedDirectory(NodeDirectory):
+    """A data directory whose log is not open. Its facts come from the latest inspection."""
 
-    def __init__(
-        self, config: Config, directory: NodeDirectory, client_ssl: ssl.SSLContext | None
-    ) -> None:
-        self._config = config
-        self._lifecycle = directory.lifecycle
+    def __init__(self, config: Config, client_ssl: ssl.SSLContext | None) -> None:
+        lifecycle = Lifecycle(
+            config.data_dir,
+            SERVICE,
+            config.node_id,
+            self,
+            fresh_start=remedies.fresh_start(config.data_dir, is_loopback=config.addr.is_loopback),
+            require_prepared=config.require_prepared_dir,
+        )
+        super().__init__(config, lifecycle)
         self._holdings = Holdings()
         self._recovered = RecoveryResult()
         self._incarnation = b""  # The content of that file at the latest inspection.
         self._is_salvage_due = False  # Decided at the gate, while the peers' reports are current.
         self.inquiries = gate.Inquiries(
-            self._lifecycle, SERVICE, (), secret=config.cluster_secret, client_ssl=client_ssl
+            self.lifecycle, SERVICE, (), secret=config.cluster_secret, client_ssl=client_ssl
         )
-        directory.holdings = lambda: self._holdings
+
+    def holdings(self) -> Holdings:
+        """Return what the latest inspection has found."""
+        return self._holdings
 
     async def wait_until_usable(
         self, get_stop_event: Callable[[], asyncio.Event], listen: Callable[[], Awaitable[None]]
@@ -67,7 +75,7 @@ class Startup:
 
         try:
             return await gate.wait_until_usable(
-                self._lifecycle,
+                self.lifecycle,
                 self._inspect,
                 self.inquiries,
                 stop_event=stop_event,
@@ -85,12 +93,12 @@ class Startup:
         if read_readable_parts(path / "incarnation") != self._incarnation:
             raise ConfigError(f"{path} was used by another process during this start")
         if self._is_salvage_due:
-            problem = self._lifecycle.inspection.problem
+            problem = self.lifecycle.inspection.problem
             log.error("%s: continuing with the intact records", problem)
             record_loss(path, problem)
             salvage(path, ring)
             return inspect_log(path, ()).recovered
-        if self._lifecycle.condition is Condition.OUTDATED:
+        if self.lifecycle.condition is Condition.OUTDATED:
             self._recovered.withdraw_all()
         return self._recovered
 
@@ -108,11 +116,8 @@ class Startup:
         if is_in_use(path):
             raise ConfigError(f"{path} is in use by another process")
         self._incarnation = read_readable_parts(path / "incarnation")
-        identity, stored_ring = read_intact_metadata(path)
-        assignment = bootstrap.choose_assignment(config, identity, stored_ring)
+        assignment = bootstrap.choose_assignment(config, *read_intact_metadata(path))
         position, ring = (assignment.position, assignment.ring) if assignment else (-1, None)
-        if identity is not None and assignment is not None:
-            check_identity(path, identity, bootstrap.identity(config, assignment))
         partitions = required_partitions(ring, position) if ring else ()
         self._recovered = RecoveryResult()  # Two indexes of a large log may not fit in memory.
         inspection, self._recovered = inspect_log(path, partitions)
@@ -143,7 +148,7 @@ class Startup:
         always return. So can the data of a peer that is down, empty or outdated, which a salvage
         would supersede.
         """
-        own, lifecycle = self._holdings, self._lifecycle
+        own, lifecycle = self._holdings, self.lifecycle
         if lifecycle.condition is not Condition.DAMAGED or own.ring is None or not own.is_corrupt:
             return False
         if has_single_copies(own.ring):

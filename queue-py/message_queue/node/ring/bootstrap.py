@@ -32,11 +32,11 @@ from message_queue.core.replication import is_valid_ring
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.vendor.nodekit.config.cluster_secret import ClusterSecret
-from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.config.errors import DirectoryError
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
-from message_queue.vendor.nodekit.peers.resolver import new_connector
+from message_queue.vendor.nodekit.peers.resolver import new_session
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
 from message_queue.vendor.nodekit.system.files import write_durably
 
@@ -91,7 +91,8 @@ def initial_assignment(config: Config) -> RingAssignment | None:
         The assignment, or None if the node must first be admitted by a member.
 
     Raises:
-        ConfigError: The stored state is unreadable, or the node has left the cluster.
+        ConfigError: The stored state is unreadable or contradicts the flags, or the node has left
+            the cluster.
     """
     stored = stored_identity(config.data_dir, Identity)
     ring = ring_file.read_ring(config.data_dir) if stored is not None else None
@@ -102,17 +103,23 @@ def choose_assignment(
     config: Config, stored: Identity | None, ring: Membership | None
 ) -> RingAssignment | None:
     """Return the result of `initial_assignment`, given the stored identity and ring."""
+    if stored is not None and stored.node_id != config.node_id:
+        raise DirectoryError(
+            f"{config.data_dir} belongs to queue node {stored.node_id!r}, not to "
+            f"{config.node_id!r}. A node cannot be renamed: start it with --id={stored.node_id}, "
+            f"or use the --data_dir of {config.node_id!r}"
+        )
     if stored is not None and ring is not None:
         if has_departed(ring, stored.position):
-            raise ConfigError(
-                f"{config.data_dir}: this node has left the cluster; start with an empty "
-                "--dataDir and --join"
+            raise DirectoryError(
+                f"{config.data_dir}: this node has left the cluster. To add it again, start it "
+                f"with an empty directory and --join={ring.members[0][1].addr}"
             )
         return RingAssignment(stored.position, stored.cluster, ring)
     if config.join:
         return None
-    if stored is not None and len(config.peers) == 1:
-        _check_not_in_larger_cluster(config, stored)
+    if stored and (stored.position, stored.cluster) != (config.position, fingerprint(config)):
+        raise DirectoryError(f"{config.data_dir} {_describe_changed_flags(config, stored)}")
     ring = initial_ring(
         tuple(str(peer) for peer in config.peers),
         config.virtual_nodes,
@@ -122,18 +129,30 @@ def choose_assignment(
     return RingAssignment(config.position, fingerprint(config), ring)
 
 
-def _check_not_in_larger_cluster(config: Config, stored: Identity) -> None:
-    for count in range(2, MAX_MEMBERS + 1):
-        if fingerprint(config, count) == stored.cluster:
-            peers = [
-                str(config.public_addr) if n == stored.position else "HOST:PORT"
-                for n in range(count)
-            ]
-            raise ConfigError(
-                f"{config.data_dir} belongs to {stored.node_id!r} in a cluster of {count} nodes, "
-                "but --peers is missing or lists only this node. Add the list of its first start: "
-                f"--peers={','.join(peers)}"
-            )
+def _describe_changed_flags(config: Config, stored: Identity) -> str:
+    """Explain how the flags differ from those of the first start, of which only a hash is stored."""
+    sizes = range(1, MAX_MEMBERS + 1)
+    size = next((size for size in sizes if fingerprint(config, size) == stored.cluster), None)
+    if size is None:
+        return (
+            "was created with another --replication_factor or --virtual_nodes. Start the node with "
+            "the flags of its first start"
+        )
+    if stored.position >= size:
+        return "belongs to a node that has joined its cluster. Start it with --join, not --peers"
+    if size < len(config.peers):
+        return (
+            f"belongs to a cluster of {size}, but --peers lists {len(config.peers)} nodes. The "
+            "stored member list applies, so start this node with its original --peers. Then start "
+            f"each new node with an empty directory and --join={config.public_addr} instead of "
+            "--peers"
+        )
+    peers = [str(config.public_addr) if n == stored.position else "HOST:PORT" for n in range(size)]
+    return (
+        f"belongs to node {stored.position + 1} of {size}, but --peers makes it node "
+        f"{config.position + 1} of {len(config.peers)}. The stored member list applies, so start "
+        f"this node with its original list, which has the form --peers={','.join(peers)}"
+    )
 
 
 def identity(config: Config, assignment: RingAssignment) -> Identity:
@@ -187,9 +206,7 @@ async def _request_admission(config: Config, client_ssl: ssl.SSLContext | None) 
 
 def join_session(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
     """Create the HTTP session for `send_join_request`."""
-    connector = new_connector(ssl=client_ssl or True)
-    timeout = aiohttp.ClientTimeout(total=JOIN_TIMEOUT_S)
-    return aiohttp.ClientSession(connector=connector, timeout=timeout)
+    return new_session(client_ssl, timeout=aiohttp.ClientTimeout(total=JOIN_TIMEOUT_S))
 
 
 async def send_join_request(

@@ -104,7 +104,7 @@ class ClusterMembership:
 
     def __init__(self, node: MemberNode, assignment: RingAssignment, data_dir: Path) -> None:
         self._node = node
-        self._assignment = assignment
+        self.assignment = assignment
         self._data_dir = data_dir
         self.departed = False
         """Whether this node has left the ring. A departed node rejects all operations."""
@@ -131,21 +131,21 @@ class ClusterMembership:
         config = self._node.config
         urls = {
             position: f"{config.scheme}://{member.addr}"
-            for position, member in nodes(self._assignment.ring).items()
+            for position, member in nodes(self.assignment.ring).items()
         }
         urls |= {position: self._preferred_url(position, url) for position, url in urls.items()}
-        urls.pop(self._assignment.position, None)
+        urls.pop(self.assignment.position, None)
         return urls
 
     def _preferred_url(self, position: int, url: str) -> str:
         """Return the URL from `--peers` if that flag lists the initial members, else `url`."""
         config = self._node.config
-        initial_member_count = self._assignment.ring.founders
+        initial_member_count = self.assignment.ring.founders
         if (
             len(config.peers) == initial_member_count
             and position < initial_member_count
-            and self._assignment.position < initial_member_count
-            and config.peers[self._assignment.position] in (config.public_addr, config.addr)
+            and self.assignment.position < initial_member_count
+            and config.peers[self.assignment.position] in (config.public_addr, config.addr)
         ):
             return f"{config.scheme}://{config.peers[position]}"
         return url
@@ -184,7 +184,7 @@ class ClusterMembership:
                     result = await send_join_request(session, config, addr, request)
                     if (
                         isinstance(result, RingAssignment)
-                        and result.cluster == self._assignment.cluster
+                        and result.cluster == self.assignment.cluster
                     ):
                         for position, member in nodes(result.ring).items():
                             self._try_address(position, member.addr)
@@ -214,7 +214,7 @@ class ClusterMembership:
         ring = with_announced(
             self.ring, self._announced | {request.position: Member(request.addr, request.id)}
         )
-        return RingAssignment(request.position, self._assignment.cluster, ring)
+        return RingAssignment(request.position, self.assignment.cluster, ring)
 
     def on_ring_committed(self, ring: Membership) -> None:
         """Save a newly committed ring, and update the peer connections to match it."""
@@ -289,7 +289,7 @@ class ClusterMembership:
             loop.call_later(DISCONNECT_DELAY_S, self._disconnect_all)
 
     def _disconnect_all(self) -> None:
-        for position in nodes(self._assignment.ring) | nodes(self.ring):
+        for position in nodes(self.assignment.ring) | nodes(self.ring):
             self._node.links.remove(position)
 
     def report_progress(self, event: CoreEvent) -> None:
@@ -422,7 +422,7 @@ class ClusterMembership:
                 # The node is a member that has lost its disk. Admit it without a ring change,
                 # because the quorum for that change might need this very node. A leave of
                 # that node continues.
-                return RingAssignment(position, self._assignment.cluster, self._announced_ring)
+                return RingAssignment(position, self.assignment.cluster, self._announced_ring)
         response = await self._node.execute(ChangeRing(True, addr, request.id))
         if response.status not in (200, 202):
             return response
@@ -430,7 +430,7 @@ class ClusterMembership:
             return definite_failure("The ring has not arrived here yet")
         for position, member in self._announced_ring.members:
             if member.addr == addr:
-                return RingAssignment(position, self._assignment.cluster, self._announced_ring)
+                return RingAssignment(position, self.assignment.cluster, self._announced_ring)
         return definite_failure("It has left again")
 
 

@@ -34,9 +34,8 @@ from message_queue.storage import segments
 from message_queue.storage import store as store_module
 from message_queue.storage.data_dir import Identity, open_data_dir
 from message_queue.transport.peers import Hello
-from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
-from queue_support.isolated_node import intact_lifecycle
+from queue_support.isolated_node import open_node
 from queue_support.sim.node_invariants import check_nodes
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
@@ -60,11 +59,13 @@ class SimTransport:
         """The positions that this node connects to and accepts."""
         self.up: dict[int, int] = {}
         """The connection number of each established outgoing link, by position."""
-        self.on_responses_lost: Callable[[int], None] = lambda _: None
 
     @property
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)
+
+    def describe_rejection(self) -> None:
+        """Return None, because these links have no handshake."""
 
     def update_metrics(self, _: Metrics) -> None:
         """Do nothing, because frames are not counted."""
@@ -122,9 +123,7 @@ class Machine:
         assignment = initial_assignment(config)
         assert assignment is not None
         self._data_dir = open_data_dir(config.data_dir, identity(config, assignment))
-        node = await QueueNode.open(
-            config, assignment, Metrics(), EventHub(), self._data_dir, intact_lifecycle(config)
-        )
+        node = await open_node(config, assignment, self._data_dir)
         self.links = SimTransport(self.cluster, self, node.membership.urls())
         node.attach(self.links)  # type: ignore[arg-type]  # It has the methods that a node uses.
         node.start()
@@ -265,7 +264,7 @@ class SimCluster:
         self._connections += 1
         source.links.up[position] = self._connections
         source.run(source.node.on_up, target.hello())
-        target.run(target.links.on_responses_lost, source.position)
+        target.run(target.node.on_responses_lost, source.position)
 
     def _break(self, source: Machine, position: int) -> None:
         """Break the link from `source` to a position, losing its frames, and reconnect later."""
@@ -275,7 +274,7 @@ class SimCluster:
                 source.index,
                 target.index,
             ) not in self._stalled:
-                target.run(target.links.on_responses_lost, source.position)
+                target.run(target.node.on_responses_lost, source.position)
             self.connect_soon(source, position)
 
     def on_machine_stopped(self, stopped: Machine) -> None:

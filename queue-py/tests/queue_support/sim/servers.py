@@ -357,15 +357,15 @@ def _on_server(sync: Callable[[Server, T], None]) -> Callable[[T], None]:
 
 @contextmanager
 def _environment(cluster: ServerCluster) -> Iterator[None]:
-    loop, rng, serve = cluster.loop, cluster.rng, server.serve
+    loop, rng, start = cluster.loop, cluster.rng, QueueNode.start
 
-    async def record_node(node: QueueNode, *arguments: Any) -> int:
+    def record_node(node: QueueNode) -> None:
         _current_server().node = node
         if node.store.recovered.from_snapshot:
             cluster.coverage.hit("started_from_snapshot")
         if node.store.recovered.cut_bytes:
             cluster.coverage.hit("torn_writes")
-        return await serve(node, *arguments)
+        start(node)
 
     def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
         machine = _current_server()
@@ -387,7 +387,7 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
             simulated_system(loop, rng, "message_queue", (), syncs_files=True),
             pytest.MonkeyPatch.context() as patch,
         ):
-            patch.setattr(server, "serve", record_node)
+            patch.setattr(QueueNode, "start", record_node)
             patch.setattr(server, "retain_freed_memory", lambda: None)
             # Building the OpenAPI document would take most of the time of each start.
             patch.setattr(health, "openapi_document", lambda *_, **__: {})

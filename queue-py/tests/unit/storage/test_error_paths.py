@@ -20,7 +20,7 @@ from message_queue.storage import extent, segments, snapshot
 from message_queue.storage import log as log_module
 from message_queue.storage.integrity import scan
 from message_queue.storage.log import Fsync, SegmentLog
-from message_queue.storage.recovery import recover
+from message_queue.storage.recovery import read_log, recover
 from message_queue.storage.segments import LogFrame, list_segments, segment_path
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.system import files
@@ -35,6 +35,7 @@ class LogHarness:
 
     def __init__(self, directory: Path, fsync: Fsync) -> None:
         self.reports: asyncio.Queue[int | str] = asyncio.Queue()
+        self.has_moved = False
         self.log: SegmentLog[None] = SegmentLog(
             directory,
             segment_bytes=1 << 20,
@@ -42,6 +43,7 @@ class LogHarness:
             on_durable=lambda records: self.reports.put_nowait(records[-1].locator),
             on_halt=lambda _: self.reports.put_nowait(HALTED),
             on_blocked=lambda _: None,
+            has_moved=lambda: self.has_moved,
             reserve_bytes=64 << 10,
         )
 
@@ -125,7 +127,7 @@ async def test_stop_on_a_full_disk_does_not_report_unwritten_records(tmp_path: P
 
 async def test_failed_background_task_halts_the_log(tmp_path: Path) -> None:
     async with open_log(tmp_path) as harness:
-        harness.log.start_task(mock.AsyncMock(side_effect=RuntimeError)(), "task")
+        harness.log._periodic_tasks.spawn(mock.AsyncMock(side_effect=RuntimeError)())
         assert await harness.reports.get() == HALTED
 
 
@@ -144,7 +146,7 @@ def test_partial_write_is_completed(tmp_path: Path) -> None:
 async def test_lost_segment_is_restored_unless_its_directory_moved(tmp_path, has_moved) -> None:
     async with open_log(tmp_path) as harness:
         locator = await harness.write(b"record")
-        harness.log.has_moved = lambda: has_moved
+        harness.has_moved = has_moved
         segment_path(tmp_path, 1).unlink()
         with pytest.raises(FileNotFoundError):
             await harness.log.read([locator])
@@ -179,14 +181,14 @@ async def test_scan_distinguishes_damage_from_other_errors(tmp_path, code, expec
 
 
 async def test_compaction_reports_a_damaged_put_and_keeps_the_others(tmp_path: Path) -> None:
-    store = (await filled_store(tmp_path)).store
-    store.on_damage = mock.Mock()
+    harness = await filled_store(tmp_path)
+    store = harness.store
     path = segment_path(tmp_path, 1)
     path.write_bytes(path.read_bytes().replace(b"meta 1", b"meta ?"))
     await store.compact()
     found, _ = await store.read(1, [(EPOCH, 2)])
     await store.close()
-    store.on_damage.assert_called_once_with(1, ((EPOCH, 1, 1),))
+    assert harness.damage == [(1, ((EPOCH, 1, 1),))]
     assert [body for *_, body in found] == [b'"2"']
     assert path.exists() or (tmp_path / "quarantine" / path.name).exists()
 
@@ -321,14 +323,16 @@ async def test_failed_write_of_the_end_file_is_not_damage(tmp_path: Path) -> Non
 async def test_flush_raises_once_the_log_has_halted(tmp_path: Path) -> None:
     """A starting node waits for `flush`, and must exit instead of waiting forever."""
     reasons = []
-    store = await Store.open(
+    store = Store(
         tmp_path,
+        read_log(tmp_path),
         segment_bytes=1 << 20,
         fsync=Fsync.ALWAYS,
         on_durable=lambda _: None,
         on_halt=reasons.append,
         on_blocked=lambda _: None,
     )
+    await store.open()
     asyncio.get_running_loop().call_soon(store.log.halt, "the disk has failed")
     for _ in ("while waiting", "afterward"):
         with pytest.raises(OSError, match="halted"):
