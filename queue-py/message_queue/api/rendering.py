@@ -11,10 +11,14 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 import msgspec
+from msgspec.structs import astuple
 
 from message_queue.core.delivery.message import MessageEntry
 from message_queue.core.ids import format_batch_receipt, id_bytes, ids_of
 from message_queue.core.operations import MAX_RUNS
+from message_queue.core.pass_through import (
+    PassThrough,
+)
 from message_queue.step_scheduler import iter_chunks
 
 _json = msgspec.json.Encoder()
@@ -47,9 +51,7 @@ class Slice(msgspec.Struct, gc=False):
     counted_attempts: int
     """The attempt count that is shown to consumers."""
     wall_ms: int
-    headers: bytes | None
-    provenance: bytes | None
-    """For a dead letter, the JSON fields that describe its source."""
+    pass_through: PassThrough
     bodies: Sequence[bytes]
     suspect: bool = False
     group: str | None = None
@@ -64,8 +66,7 @@ def slice_of(entry: MessageEntry, body: bytes) -> Slice:
         entry.attempt,
         entry.counted_attempts,
         entry.wall_ms,
-        entry.headers,
-        entry.provenance,
+        entry.pass_through,
         (body,),
         entry.suspect,
         entry.group,
@@ -150,6 +151,7 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
 
 def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
     """Render the fields that follow a message's body."""
+    headers, provenance = astuple(message_slice.pass_through)
     receipt_field = (
         b',"receipt":"%d.%d"' % (message_slice.epoch, message_slice.attempt)
         if with_receipt
@@ -158,10 +160,10 @@ def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
     extra_fields = b',"suspect":true' if with_receipt and message_slice.suspect else b""
     if message_slice.group is not None:
         extra_fields += b',"group_id":' + _json.encode(message_slice.group)
-    if message_slice.provenance is not None:
-        extra_fields += b"," + message_slice.provenance
+    if provenance is not None:
+        extra_fields += b"," + provenance
     values = (
-        message_slice.headers or b"{}",
+        headers or b"{}",
         message_slice.counted_attempts,
         receipt_field,
         format_timestamp(message_slice.wall_ms),

@@ -574,7 +574,7 @@ def new_messages(body: MessagesBody) -> tuple[tuple[NewMessage, ...], bool]:
         raise ApiError(
             400, "Invalid field", field="body", detail="Cannot be combined with messages"
         )
-    for field in ("headers", "delay_ms", "priority", "ttl_ms", "dedupe_id", "group_id"):
+    for field in MessageBody.__struct_fields__[1:]:  # The first one is the body.
         if getattr(body, field):
             raise ApiError(
                 400, "Invalid field", field=field, detail="Must be set on each message of a batch"

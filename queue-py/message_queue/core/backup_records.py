@@ -20,6 +20,10 @@ from message_queue.core.operations import (
     Subscription,
     TopicPosition,
 )
+from message_queue.core.pass_through import (
+    PassThrough,
+    pass_through_values,
+)
 from message_queue.core.sequence_sets import Count
 
 
@@ -90,11 +94,12 @@ class MessageRecord(_Record, frozen=True, tag="message"):
         cls, queue: str, message: NewMessage, wall_ms: int, pending: bool = False
     ) -> MessageRecord:
         """Describe a message whose delay and TTL count from `wall_ms`."""
+        headers, provenance = pass_through_values(message)
         return cls(
             queue,
             message.body.decode(),
-            None if message.headers is None else message.headers.decode(),
-            None if message.provenance is None else f"{{{message.provenance.decode()}}}",
+            None if headers is None else headers.decode(),
+            None if provenance is None else f"{{{provenance.decode()}}}",
             message.group_id,
             message.priority,
             message.wall_ms,
@@ -110,14 +115,16 @@ class MessageRecord(_Record, frozen=True, tag="message"):
         provenance = (self.origin or "").strip()[1:-1].strip()  # The fields without the braces.
         return NewMessage(
             self.body.encode(),
-            None if self.headers is None else self.headers.encode(),
             delay_ms=min(max(0, self.deliver_ms - wall_ms), MAX_DELAY_MS),
             priority=self.priority,
             ttl_ms=min(max(0, self.expires_ms - wall_ms), MAX_LIFETIME_MS),
             group_id=self.group_id,
-            provenance=provenance.encode() or None,
             wall_ms=self.enqueued_ms,
             age_ms=0 if self.pending else None,
+            **PassThrough(
+                headers=None if self.headers is None else self.headers.encode(),
+                provenance=provenance.encode() or None,
+            ).as_keywords(),
         )
 
 

@@ -308,7 +308,7 @@ class NodeService:
         )
 
     def _describe_absent(self, prefix: str) -> str:
-        """Return `prefix` with the unreachable members and any rejection, or "" if there are none."""
+        """Return `prefix` with the unreachable members and any rejection, or "" without any."""
         absent = ", ".join(self._node.unreachable_members())
         rejection = self._node.links.describe_rejection()
         return absent and f"{prefix} {absent}" + (f" ({rejection})" if rejection else "")

@@ -21,6 +21,9 @@ from message_queue.api.moves import produce_leading
 from message_queue.api.service import Service
 from message_queue.core.delivery.message import DEAD_SUFFIX
 from message_queue.core.operations import Consume, NewMessage, QueuePatterns, Redrive, Settle
+from message_queue.core.pass_through import (
+    PassThrough,
+)
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import (
     SqsError,
@@ -258,10 +261,12 @@ class MoveTaskActions:
         letters = tuple(
             NewMessage(
                 bytes(message.body),
-                encode(message.headers) if message.headers else None,
                 dedupe_id=f"move/{message.id}",
                 group_id=message.group_id or None,
                 moved=True,
+                **PassThrough(
+                    headers=encode(message.headers) if message.headers else None, provenance=None
+                ).as_keywords(),
             )
             for message in messages
         )

@@ -54,7 +54,7 @@ class Location(NamedTuple):
     plain: PlainMeta | None
     """The queue, priority and time of a plain message, or None for any other put."""
     meta: bytes
-    """For any other put, its meta without headers and provenance."""
+    """For any other put, its meta without the pass-through fields."""
 
 
 class QueueNameTable:

@@ -174,7 +174,7 @@ class Store:
         )
 
     async def open(self) -> None:
-        """Prepare the log for writing, and create its directory if necessary, or raise `OSError`."""
+        """Create the log, or prepare it for writing. Raise `OSError` if the disk fails."""
         recovered = self.recovered
         await wrap(create_directory)(self.directory)
         await asyncio.to_thread(prepare_log, self.directory, recovered)

@@ -31,6 +31,10 @@ from message_queue.core.delivery.message import (
     MessageMeta,
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
+from message_queue.core.pass_through import (
+    pass_through_of,
+    pass_through_values,
+)
 from message_queue.core.sequence_sets import SequenceSet, mask
 
 SLOT_BYTES: Final = 48
@@ -80,7 +84,7 @@ class IndexChunk(NamedTuple):
     plain: Sequence[tuple[str, int, int, int]]
     """Plain messages, grouped as (queue, priority, bits, total body bytes)."""
     others: Sequence[tuple[int, bytes, int]]
-    """Other puts, each as (LSN, meta without headers, body bytes)."""
+    """Other puts, each as (LSN, meta without the pass-through fields, body bytes)."""
     missing: int
     """The bits of the LSNs that are held but missing from the index."""
 
@@ -594,6 +598,7 @@ class WaitingBatches:
                 )
                 continue
             meta, count = cached_batch.meta, min(last + 1, self.range_end(lsn)) - lsn
+            pass_through = pass_through_of(meta)
             entries += [
                 MessageEntry(
                     message_lsn,
@@ -602,8 +607,7 @@ class WaitingBatches:
                     len(body),
                     meta.enqueued_ms,
                     meta.wall_ms,
-                    meta.headers,
-                    meta.provenance,
+                    pass_through,
                     None,
                     priority,
                 )
@@ -661,4 +665,4 @@ class WaitingBatches:
 
 def _shared_bytes(meta: MessageMeta) -> int:
     """Return the memory used by a batch itself and the meta that its messages share."""
-    return WAITING_BATCH_BYTES + len(meta.headers or b"") + len(meta.provenance or b"")
+    return WAITING_BATCH_BYTES + sum(map(len, filter(None, pass_through_values(meta))))

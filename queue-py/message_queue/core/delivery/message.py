@@ -27,12 +27,22 @@ from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 from functools import lru_cache
+from operator import attrgetter
 from typing import Final, final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from message_queue.core.operations import MAX_DELAY_MS, NewMessage, Ticket
+from message_queue.core.pass_through import (
+    NO_PASS_THROUGH,
+    NO_VALUES,
+    PassThrough,
+    check_format,
+    pass_through_of,
+    pass_through_values,
+)
 from message_queue.core.placement.ring import stable_hash
 
 MAX_LEASE_MS = 12 * 3600 * 1000
@@ -42,7 +52,7 @@ MIN_PREFETCH_LEASE_MS = 100
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
 KEPT_KEY = "kept"
-"""The SQS or SNS attribute that marks a reference to a queue. See `node/partition/queue_keeper.py`."""
+"""The SQS or SNS attribute for a reference to a queue. See `node/partition/queue_keeper.py`."""
 DEAD_SUFFIX = ".dead"
 TOPIC_LOG_PREFIX = "\0"
 """The start of the name of a topic's log, which is an internal queue. Clients cannot use NUL."""
@@ -180,10 +190,8 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """When the message was enqueued. The queue's retention counts from this time."""
     wall_ms: int = 0
     """The leader's wall clock when the message was enqueued. It is used only for display."""
-    headers: bytes | None = None
-    """The headers as encoded JSON, or None if there are none or they are only on disk."""
-    provenance: bytes | None = None
-    """The source of a dead letter or of a topic's message, as JSON object members, or None."""
+    pass_through: PassThrough = NO_PASS_THROUGH
+    """The headers and similar fields. They are empty while they are only on disk."""
     group: str | None = None
     """The message group, whose messages are delivered in order, or None."""
     priority: int = 0
@@ -337,6 +345,10 @@ class MessageMeta(Struct, frozen=True, array_like=True, tag=1):
     provenance: bytes | None = None
 
 
+check_format(NewMessage, "body delay_ms priority ttl_ms dedupe_id group_id moved wall_ms age_ms")
+check_format(MessageMeta, "queue enqueued_ms wall_ms group priority ready_at_ms expires_ms")
+
+
 class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
     """The stored record of a used `dedupe_id`, which outlives its message.
 
@@ -401,8 +413,8 @@ def decode_meta(raw: bytes) -> Meta:
 def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     """Reduce a stored meta to the part that the index keeps in memory for each put.
 
-    A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
-    provenance, which stay on disk with the body.
+    A plain message yields a `PlainMeta`. Any other put yields its encoded meta without the
+    pass-through fields, which stay on disk with the body.
     """
     if raw.startswith(_MARK_PREFIXES):
         return raw
@@ -415,9 +427,9 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     if is_plain(meta):
         priority = meta.priority and min(max(meta.priority, 0), 9)
         return PlainMeta(meta.queue, priority, max(0, meta.enqueued_ms))
-    if meta.headers is None and meta.provenance is None:
+    if pass_through_values(meta) == NO_VALUES:
         return raw
-    return _encoder.encode(msgspec.structs.replace(meta, headers=None, provenance=None))
+    return _encoder.encode(msgspec.structs.replace(meta, **asdict(NO_PASS_THROUGH)))
 
 
 def is_plain(meta: MessageMeta) -> bool:
@@ -425,33 +437,24 @@ def is_plain(meta: MessageMeta) -> bool:
     return meta.group is None and not (meta.ready_at_ms or meta.expires_ms)
 
 
-def have_same_meta(first: NewMessage, second: NewMessage) -> bool:
-    """Return whether two new messages would have the same meta if enqueued together."""
-    return (
-        first.headers == second.headers
-        and first.priority == second.priority
-        and first.delay_ms == second.delay_ms
-        and first.ttl_ms == second.ttl_ms
-        and first.group_id == second.group_id
-        and first.provenance == second.provenance
-        and first.wall_ms == second.wall_ms
-        and first.age_ms == second.age_ms
-    )
+meta_key: Final = attrgetter(
+    *(name for name in NewMessage.__struct_fields__ if name not in ("body", "dedupe_id", "moved"))
+)
+"""Returns equal tuples for new messages that would have the same meta if enqueued together."""
 
 
 def build_meta(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> MessageMeta:
     """Build the meta of a message that is enqueued now. A copy is dated back to its publish."""
     age_ms = min(message.age_ms or 0, now_ms)
     return MessageMeta(
-        queue=queue,
-        enqueued_ms=now_ms - age_ms,
-        wall_ms=message.wall_ms or wall_ms - age_ms,
-        headers=message.headers,
+        queue,
+        now_ms - age_ms,
+        message.wall_ms or wall_ms - age_ms,
         group=message.group_id,
         priority=message.priority,
         ready_at_ms=now_ms + message.delay_ms if message.delay_ms else 0,
         expires_ms=now_ms + message.ttl_ms if message.ttl_ms else 0,
-        provenance=message.provenance,
+        **asdict(pass_through_of(message)),
     )
 
 
@@ -462,7 +465,7 @@ def complete_entry(entry: MessageEntry, raw: bytes) -> None:
     """
     meta = _decoder.decode(raw)
     if isinstance(meta, MessageMeta):
-        entry.wall_ms, entry.headers, entry.provenance = meta.wall_ms, meta.headers, meta.provenance
+        entry.wall_ms, entry.pass_through = meta.wall_ms, pass_through_of(meta)
 
 
 def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> MessageEntry:
@@ -474,8 +477,7 @@ def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int
         body_bytes,
         meta.enqueued_ms,
         meta.wall_ms,
-        meta.headers,
-        meta.provenance,
+        pass_through_of(meta),
         meta.group,
         meta.priority and min(max(meta.priority, 0), 9),
         meta.ready_at_ms,

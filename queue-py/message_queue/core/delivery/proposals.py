@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
-import msgspec
 from msgspec import Struct
 
 from message_queue.core.delivery.backlog import PurgedBacklog
@@ -24,7 +23,7 @@ from message_queue.core.delivery.message import (
     Settings,
     build_meta,
     encode_meta,
-    have_same_meta,
+    meta_key,
 )
 from message_queue.core.delivery.results import Result
 from message_queue.core.ids import unpack_lsn
@@ -34,7 +33,6 @@ from message_queue.core.sequence_sets import SequenceSet, Spans
 
 META_SHARING_MS: Final = 5
 """How long a meta, including its timestamp, may be reused for new messages."""
-MAX_TEMPLATE_BODY_BYTES: Final = 4096
 LsnSpans = Iterable[tuple[int, int]]
 """Ranges of consecutive packed LSNs, each as (first, last)."""
 
@@ -49,32 +47,31 @@ class MetaCache:
     delay or a TTL always get their own meta, so that neither ends early.
     """
 
-    __slots__ = ("_encoded", "_meta", "_template")
+    __slots__ = ("_encoded", "_key", "_meta")
 
     def __init__(self) -> None:
-        self._template: NewMessage | None = None
+        self._key: object = None
         self._meta = MessageMeta("", 0, 0)
         self._encoded = b""
 
     def meta_for(
-        self, queue: str, message: NewMessage, now_ms: int, wall_ms: int
+        self, queue: str, message: NewMessage, key: object, now_ms: int, wall_ms: int
     ) -> tuple[MessageMeta, bytes]:
-        """Return the meta for a message that is enqueued now, and its encoding."""
-        template, meta = self._template, self._meta
+        """Return the meta for a message that is enqueued now, and its encoding.
+
+        `key` is the `meta_key` of the message.
+        """
+        meta = self._meta
         if (
-            template is not None
+            key == self._key
             and meta.queue == queue
             and 0 <= now_ms - meta.enqueued_ms <= META_SHARING_MS
-            and have_same_meta(template, message)
         ):
             return meta, self._encoded
         meta = build_meta(queue, message, now_ms, wall_ms)
         encoded = encode_meta(meta)
         if not (message.delay_ms or message.ttl_ms):
-            # Drop a large body, so that the cache does not keep it in memory.
-            is_small = len(message.body) <= MAX_TEMPLATE_BODY_BYTES
-            self._template = message if is_small else msgspec.structs.replace(message, body=b"")
-            self._meta, self._encoded = meta, encoded
+            self._key, self._meta, self._encoded = key, meta, encoded
         return meta, encoded
 
 
@@ -133,7 +130,7 @@ class ProduceBatch(Struct, eq=False):
         offset = count = self.messages
         size = 0
         duplicates: dict[int, Mark] = {}
-        template: NewMessage | None = None
+        run_key = None
         for message in op.messages:
             if message.dedupe_id is not None:
                 key = dedupe_key(queue, message.dedupe_id, message.moved)
@@ -145,9 +142,9 @@ class ProduceBatch(Struct, eq=False):
                     self.mark_group = window.start_group(queue, now_ms + DEDUPE_WINDOW_MS)
                 window.add(key, self.mark_group, count)
                 self.marks.append((count, message.dedupe_id, message.moved))
-            if template is None or not have_same_meta(template, message):
-                template = message
-                meta, encoded = metas.meta_for(queue, message, now_ms, wall_ms)
+            if (message_key := meta_key(message)) != run_key:
+                run_key = message_key
+                meta, encoded = metas.meta_for(queue, message, run_key, now_ms, wall_ms)
                 if not runs or runs[-1].meta is not meta:
                     runs.append(NewRun(meta, encoded, []))
                 bodies = runs[-1].bodies

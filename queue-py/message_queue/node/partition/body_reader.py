@@ -25,6 +25,9 @@ from message_queue.core.delivery.message import (
     decode_meta,
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
+from message_queue.core.pass_through import (
+    pass_through_of,
+)
 from message_queue.core.sequence_sets import Spans
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.storage.store import Store
@@ -70,19 +73,7 @@ class BodyReader:
                 if meta is None or bodies is None:
                     self.bodies_in_memory = False
                     return None
-                slices.append(
-                    Slice(
-                        item.first,
-                        item.queue,
-                        item.epoch,
-                        1,  # Both attempt counts are 1, because a batch is a first delivery.
-                        1,
-                        meta.wall_ms,
-                        meta.headers,
-                        meta.provenance,
-                        bodies,
-                    )
-                )
+                slices.append(_batch_slice(item, item.first, meta, bodies))
             elif item.body is None:
                 self.bodies_in_memory = False
                 return None
@@ -269,6 +260,13 @@ class ReadAhead:
         self._reader.bodies_in_memory = True
 
 
+def _batch_slice(
+    batch: InFlightBatch, first: int, meta: MessageMeta, bodies: Sequence[bytes]
+) -> Slice:
+    # Both attempt counts are 1, because a batch is a first delivery.
+    return Slice(first, batch.queue, batch.epoch, 1, 1, meta.wall_ms, pass_through_of(meta), bodies)
+
+
 def _batch_slices(batch: InFlightBatch, puts: StoredPuts) -> list[Slice]:
     """Split a batch into slices, one for each run of messages that share their metadata."""
     slices: list[Slice] = []
@@ -276,20 +274,7 @@ def _batch_slices(batch: InFlightBatch, puts: StoredPuts) -> list[Slice]:
     batch_puts = (puts[lsn] for lsn in range(first, first + batch.count))
     for raw_meta, group in groupby(batch_puts, lambda item: item[0]):
         bodies = [body for _, body in group]
-        meta = _decode_message_meta(raw_meta)
-        slices.append(
-            Slice(
-                first,
-                batch.queue,
-                batch.epoch,
-                1,  # Both attempt counts are 1, because a batch is a first delivery.
-                1,
-                meta.wall_ms,
-                meta.headers,
-                meta.provenance,
-                bodies,
-            )
-        )
+        slices.append(_batch_slice(batch, first, _decode_message_meta(raw_meta), bodies))
         first += len(bodies)
     return slices
 

@@ -275,7 +275,7 @@ class DeadLetterMover:
 
     def _dead_letter(self, entry: MessageEntry, body: bytes) -> NewMessage:
         source_id = self._id_of(entry)
-        topic = entry.provenance and _topic_decoder.decode(b"{%b}" % entry.provenance).topic
+        topic = _topic_decoder.decode(b"{%b}" % (entry.pass_through.provenance or b"")).topic
         provenance = Provenance(
             source_id,
             entry.queue,
@@ -286,12 +286,12 @@ class DeadLetterMover:
         )
         return NewMessage(
             body,
-            entry.headers,
             dedupe_id=f"dead/{source_id}",
             group_id=entry.group,
-            provenance=_json.encode(provenance)[1:-1],  # The fields without the enclosing braces.
             moved=True,
             wall_ms=entry.wall_ms,
+            # The provenance is stored without the enclosing braces.
+            **entry.pass_through.as_keywords(provenance=_json.encode(provenance)[1:-1]),
         )
 
     def _id_of(self, entry: MessageEntry) -> str:
@@ -415,16 +415,14 @@ class DeadLetterMover:
             ):
                 skipped.add(entry.lsn)
                 continue
+            topic = b'"topic":' + _json.encode(provenance.topic) if provenance.topic else None
             message = NewMessage(
                 body,
-                entry.headers,
                 priority=provenance.priority,
                 dedupe_id=f"redrive/{self._id_of(entry)}",
                 group_id=entry.group or provenance.group_id,
-                provenance=b'"topic":' + _json.encode(provenance.topic)
-                if provenance.topic
-                else None,
                 moved=True,
+                **entry.pass_through.as_keywords(provenance=topic),
             )
             by_source.setdefault(provenance.source, []).append((entry, message))
         # Try every source queue, so that a queue that rejects messages does not block the others.
@@ -518,9 +516,9 @@ def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEn
 
 def _decode_provenance(entry: MessageEntry) -> Provenance | None:
     """Return the provenance of a dead letter, or None if a client produced the message directly."""
-    if entry.provenance is None:
+    if entry.pass_through.provenance is None:
         return None
     try:
-        return _provenance_decoder.decode(b"{" + entry.provenance + b"}")
+        return _provenance_decoder.decode(b"{" + entry.pass_through.provenance + b"}")
     except msgspec.MsgspecError:
         return None

@@ -27,6 +27,9 @@ from message_queue.core.operations import (
     Response,
     TopicPosition,
 )
+from message_queue.core.pass_through import (
+    pass_through_of,
+)
 from message_queue.node.partition.dead_letters import MovingLeader
 from message_queue.node.topics.fanout import Fanout
 from message_queue.storage.store import Store
@@ -183,12 +186,11 @@ def _message_record(
     ready_ms = entry.due_ms if entry is not None and is_delayed else meta.ready_at_ms
     message = NewMessage(
         body,
-        meta.headers,
         delay_ms=max(0, ready_ms - now_ms),
         priority=meta.priority,
         ttl_ms=max(0, meta.expires_ms - now_ms),
         group_id=meta.group,
-        provenance=meta.provenance,
         wall_ms=meta.wall_ms,
+        **pass_through_of(meta).as_keywords(),
     )
     return MessageRecord.of(meta.queue, message, wall_ms)

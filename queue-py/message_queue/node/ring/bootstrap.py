@@ -119,7 +119,10 @@ def choose_assignment(
     if config.join:
         return None
     if stored and (stored.position, stored.cluster) != (config.position, fingerprint(config)):
-        raise DirectoryError(f"{config.data_dir} {_describe_changed_flags(config, stored)}")
+        raise DirectoryError(
+            f"{config.data_dir} {_describe_changed_flags(config, stored)}. If this node has never "
+            "been ready, start it with an empty directory instead"
+        )
     ring = initial_ring(
         tuple(str(peer) for peer in config.peers),
         config.virtual_nodes,
@@ -130,7 +133,7 @@ def choose_assignment(
 
 
 def _describe_changed_flags(config: Config, stored: Identity) -> str:
-    """Explain how the flags differ from those of the first start, of which only a hash is stored."""
+    """Explain how the flags differ from those of the first start, whose hash is stored."""
     sizes = range(1, MAX_MEMBERS + 1)
     size = next((size for size in sizes if fingerprint(config, size) == stored.cluster), None)
     if size is None:
