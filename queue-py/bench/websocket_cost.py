@@ -1,9 +1,11 @@
-"""Compare the CPU time per message of the queue's WebSocket server with aiohttp's.
+"""Compare the CPU time per message of the queue's WebSocket server with two libraries.
 
     python queue-py/bench/websocket_cost.py
 
 A child process serves both implementations as echo endpoints on loopback. The benchmark alternates
 between them and reports the median CPU time that the server process uses per echoed message.
+
+A second table compares only the parsing and encoding with the I/O-free protocol of `websockets`.
 """
 
 from __future__ import annotations
@@ -14,12 +16,16 @@ import multiprocessing
 import socket
 import statistics
 import time
+import timeit
+from functools import partial
 
 import aiohttp
 import import_paths  # noqa: F401
 from aiohttp import web
+from websockets.frames import Frame, Opcode
+from websockets.protocol import Protocol, Side
 
-from message_queue.api.websocket import WebSocket
+from message_queue.api.websocket import TEXT, FrameReader, WebSocket, encode_frame
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from testkit.bench.event_loop import run_with_uvloop
 
@@ -104,8 +110,39 @@ async def _compare(port: int, rounds: int, messages: int) -> None:
             )
 
 
+def _compare_framing(rounds: int, messages: int) -> None:
+    reader, protocol = FrameReader(1 << 20), Protocol(Side.SERVER)
+
+    def echo_with_queue(data: bytes) -> list[bytes]:
+        return [encode_frame(payload, TEXT) for _, payload in reader.feed(data)]
+
+    def echo_with_websockets(data: bytes) -> list[bytes]:
+        protocol.receive_data(data)
+        for frame in protocol.events_received():
+            protocol.send_text(frame.data)
+        return protocol.data_to_send()
+
+    print("\n| Bytes | In flight | Queue (µs) | websockets (µs) |")
+    print("| ---: | ---: | ---: | ---: |")
+    for size, in_flight in WORKLOADS:
+        data = Frame(Opcode.TEXT, b"x" * size).serialize(mask=True) * in_flight
+        assert echo_with_queue(data) == echo_with_websockets(data)
+        batches = max(1, messages // in_flight)
+        ours, theirs = (
+            statistics.median(
+                timeit.repeat(
+                    partial(echo, data), timer=time.process_time, repeat=rounds, number=batches
+                )
+            )
+            / (batches * in_flight)
+            * 1e6
+            for echo in (echo_with_queue, echo_with_websockets)
+        )
+        print(f"| {size} | {in_flight} | {ours:.1f} | {theirs:.1f} |")
+
+
 def main() -> None:
-    """Run the benchmark and print a Markdown table."""
+    """Run the benchmark and print Markdown tables."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=9, help="Rounds per workload. Default: 9.")
     parser.add_argument(
@@ -120,6 +157,7 @@ def main() -> None:
         finally:
             server.terminate()
             server.join()
+    _compare_framing(args.rounds, args.messages)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,28 @@ from typing import Any
 
 from message_queue.vendor.nodekit.compat import alias_modules
 
+_GROUPED_MODULES = {
+    "node.lifecycle": "directory disk_monitor doctor recovery repair startup",
+    "node.pacing": "spare_buffer sync_gathering tick_schedule",
+    "node.partition": "batching body_reader dead_letters drop_reporter export lease_sharing "
+    "memory_budget partition_leader peer_reads purging queue_keeper takeover",
+    "node.ring": "bootstrap membership",
+    "node.routing": "forwarding listing peer_table",
+    "node.topics": "fanout publishing transfer_slots",
+    "storage.integrity": "anchors inspection metadata_repair salvage scan",
+}
+"""For each package, the modules that were directly in its parent."""
+
 MOVED_MODULES = {
+    **{
+        f"{group.partition('.')[0]}.{name}": [f"{group}.{name}"]
+        for group, names in _GROUPED_MODULES.items()
+        for name in names.split()
+    },
+    "api.moves": ["api.service"],
+    "api.polling": ["api.service"],
+    "cli.ring": ["cli.members"],
+    "storage.quarantine": ["storage.segments"],
     "command": ["cli.main"],
     "client_delivery": [
         "client.delivery",

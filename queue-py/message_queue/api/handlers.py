@@ -12,7 +12,6 @@ from aiohttp import web
 
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import PendingAck, settle
-from message_queue.api.polling import poll
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.schemas import (
     ConsumeQuery,
@@ -38,7 +37,7 @@ from message_queue.api.schemas import (
     respond_safely,
     select_page,
 )
-from message_queue.api.service import Delivered, Service
+from message_queue.api.service import Delivered, Service, poll
 from message_queue.api.stream import Streams
 from message_queue.core.operations import Consume, Operation, Peek, Purge, Response
 from message_queue.metrics import Metrics

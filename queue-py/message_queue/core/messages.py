@@ -35,7 +35,6 @@ import sys
 from array import array
 from collections.abc import Sequence
 from enum import IntEnum
-from itertools import accumulate
 from typing import Annotated, Final, assert_never, final
 
 import msgspec
@@ -625,12 +624,6 @@ def sizes_of(puts: Puts) -> array[int]:
     sizes = array(_SIZE_TYPECODE)
     sizes.frombytes(puts.sizes)
     return _swap_if_big_endian(sizes)
-
-
-def bodies_of(puts: Puts) -> list[bytes]:
-    """Split a run into its bodies."""
-    sizes, bodies = sizes_of(puts), puts.bodies
-    return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
 
 
 def well_formed_run(puts: Puts) -> bool:

@@ -56,6 +56,7 @@ class NodeService:
         self.begin = node.router.begin
         self.execute = node.router.execute
         self.consume = node.router.consume
+        self.is_cut_off = node.is_cut_off
         self.local_queue_stats = node.local_queue_stats
 
     def consume_now(self, operation: Consume) -> Delivered | None:
@@ -168,14 +169,6 @@ class NodeService:
         return {"topics": [by_name[name] for name in sorted(by_name)], "complete": complete}
 
     # --- Node status ------------------------------------------------------------------------------
-
-    def is_cut_off(self) -> bool:
-        """Return whether this node has lost contact with a majority of the cluster."""
-        return self._node.is_cut_off()
-
-    def owner(self, queue: str) -> str | None:
-        """Return the address of a queue's leader, or None if this node knows of none."""
-        return self._owner_of(partition_of(queue))
 
     def owners(self) -> list[str | None]:
         """Return the address of each partition's leader, indexed by partition."""

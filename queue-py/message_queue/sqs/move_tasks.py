@@ -17,8 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from message_queue.api.moves import produce_leading
-from message_queue.api.service import Service
+from message_queue.api.service import Service, produce_leading
 from message_queue.core.delivery.message import DEAD_SUFFIX
 from message_queue.core.operations import Consume, NewMessage, QueuePatterns, Redrive, Settle
 from message_queue.core.pass_through import (

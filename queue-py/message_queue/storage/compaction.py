@@ -33,10 +33,9 @@ from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.storage import segments
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
-from message_queue.storage.integrity.quarantine import move_to_quarantine
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Moved, RecordPuts, UnreadableRecordError, decode
-from message_queue.storage.segments import segment_of, segment_path
+from message_queue.storage.segments import move_to_quarantine, segment_of, segment_path
 from message_queue.storage.snapshot import (
     MAGIC,
     SnapshotEnd,

@@ -15,8 +15,8 @@ stay with the code that uses them:
 * Epochs without a tag, up to 0.2.0: `core/delivery/epoch_tags.py` uses the tag 0.
 * A `DedupeMark` for each message of a batch, up to 0.2.0: `core/delivery/machine.py` restores them
   like the mark of a single message.
-* Dead letters whose group is in their provenance, up to 0.2.0: `node/partition/dead_letters.py` restores the
-  group in a redrive.
+* Dead letters whose group is in their provenance, up to 0.2.0: `node/partition/dead_letters.py`
+  restores the group in a redrive.
 * Subscriptions and redrive policies without `KEPT_KEY`, up to 0.3.0: a new leader migrates them
   through the log, in `QueueKeeper.resume` of `node/partition/queue_keeper.py`.
 * SQS attributes for encryption without the prefix `ignored.`, up to 0.3.0: `sqs/attributes.py`

@@ -50,13 +50,13 @@ from msgspec import Struct
 from message_queue.storage import segments
 from message_queue.storage.disk_space import RESERVE_BYTES, DiskSpace, WriteBlockReason
 from message_queue.storage.extent import ExtentRecorder
-from message_queue.storage.integrity.quarantine import move_to_quarantine
 from message_queue.storage.segments import (
     HEADER,
     SegmentEnd,
     encode_frame,
     frame_at,
     list_segments,
+    move_to_quarantine,
     pack_locator,
     segment_of,
     segment_path,

@@ -44,7 +44,6 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import extent, legacy, segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
-from message_queue.storage.integrity.quarantine import move_to_quarantine
 from message_queue.storage.records import (
     Moved,
     UnreadableRecordError,
@@ -58,6 +57,7 @@ from message_queue.storage.segments import (
     LogFrame,
     SegmentEnd,
     list_segments,
+    move_to_quarantine,
     pack_locator,
     scan,
     segment_path,
@@ -128,13 +128,6 @@ class _Segment(NamedTuple):
     minimum_size: int
     """The number of bytes that are known to have been reported as stored."""
     is_last: bool
-
-
-def recover(directory: Path) -> RecoveryResult:
-    """Recover the log in `directory`. This blocks, and raises OSError if the disk fails."""
-    recovered = read_log(directory)
-    prepare_log(directory, recovered)
-    return recovered
 
 
 def prepare_log(directory: Path, recovered: RecoveryResult) -> None:

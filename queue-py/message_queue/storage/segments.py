@@ -17,19 +17,21 @@ its own threads, except for small writes.
 from __future__ import annotations
 
 import fnmatch
+import logging
 import os
 import shutil
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from io import FileIO
+from itertools import chain, count
 from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
 from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from message_queue.vendor.nodekit.lifecycle.disk.space import measure_space
-from message_queue.vendor.nodekit.system.files import sync
+from message_queue.vendor.nodekit.system.files import replace, sync
 from message_queue.vendor.nodekit.system.files import (
     sync_directory as sync_directory,  # Re-exported for the other storage modules.
 )
@@ -43,6 +45,8 @@ MAX_PAYLOAD_BYTES = 64 * 1024 * 1024
 """A larger length field indicates damage, because no request body reaches this size."""
 sync_data = sync
 _BLOCK_BYTES = 4096
+
+log = logging.getLogger("message_queue.storage.quarantine")
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,3 +319,16 @@ def restore(path: Path, descriptor: int) -> None:
 def free_bytes(directory: Path) -> int:
     """Return the disk space that is available to this user."""
     return measure_space(directory).free_bytes
+
+
+def move_to_quarantine(path: Path, reason: str = "it has damaged records") -> None:
+    """Move a segment, if it exists, without replacing an earlier file of the same name."""
+    if not os.path.lexists(path):
+        return
+    quarantine = path.parent / "quarantine"
+    quarantine.mkdir(exist_ok=True)
+    names = chain([path.name], (f"{path.name}.{number}" for number in count(2)))
+    replace(path, next(quarantine / name for name in names if not (quarantine / name).exists()))
+    sync_directory(quarantine)
+    sync_directory(path.parent)
+    log.warning("moved %s to %s because %s", path.name, quarantine, reason)

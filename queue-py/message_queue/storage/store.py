@@ -219,10 +219,6 @@ class Store:
                 log.warning("could not write an index snapshot at shutdown: %s", error)
         await self.log.close()
 
-    async def compact(self) -> None:
-        """Run one round of compaction now."""
-        await self.compactor.compact()
-
     async def find_missing_segments(self) -> list[int]:
         """Return the missing segments that held live puts, and replace any other lost segment."""
         missing, is_open_segment_lost = await self.log.check_files()

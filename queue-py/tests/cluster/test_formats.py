@@ -24,8 +24,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from message_queue.storage.recovery import recover
 from queue_support.nodes import queue_cluster
+from queue_support.queue_store import recover
 from testkit.cluster import HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]

@@ -20,7 +20,7 @@ from message_queue.core.messages import (
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage.log import Fsync
-from message_queue.storage.recovery import read_log
+from message_queue.storage.recovery import RecoveryResult, prepare_log, read_log
 from message_queue.storage.store import Store
 from testkit.cluster import until
 
@@ -111,3 +111,10 @@ def plain_puts(
         first, meta, [b'"%d%b"' % (seq, b"x" * size) for seq in range(first, first + count)]
     )
     return AppendRecord(partition, EPOCH, (run,))
+
+
+def recover(directory: Path) -> RecoveryResult:
+    """Recover the log in `directory`. This blocks, and raises OSError if the disk fails."""
+    recovered = read_log(directory)
+    prepare_log(directory, recovered)
+    return recovered

@@ -8,8 +8,9 @@ and checks each new leader against that history.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 
-from message_queue.core.messages import Ack, LogEntry, Put, Puts, ReplicaStatus, bodies_of
+from message_queue.core.messages import Ack, LogEntry, Put, Puts, ReplicaStatus, sizes_of
 from message_queue.core.replication import PartitionState, Replicator
 from message_queue.core.sequence_sets import Intervals, SequenceSet
 
@@ -156,3 +157,9 @@ def expand_runs(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
                 yield Put(entry.seq + offset, entry.meta, body)
         else:
             yield entry
+
+
+def bodies_of(puts: Puts) -> list[bytes]:
+    """Split a run into its bodies."""
+    sizes, bodies = sizes_of(puts), puts.bodies
+    return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]

@@ -9,11 +9,11 @@ A topic belongs to the partition of its name. A publish stores each message once
 *log*, together with the names of the queues whose filters match it. It is therefore atomic, and as
 durable as a produce. The log is an internal queue that clients cannot name.
 
-The leader then sends the log to each subscriber separately (see `node/topics/fanout.py`). The subscriber's
-leader stores the messages together with the *position* of the last one, which is its LSN in the
-log (`inbox.py`). It skips everything up to that position, so a transfer can be repeated after any
-failure. A message leaves the log when all subscribers have it. `copies.py` has the rules for each
-subscriber's copy.
+The leader then sends the log to each subscriber separately (see `node/topics/fanout.py`). The
+subscriber's leader stores the messages together with the *position* of the last one, which is its
+LSN in the log (`inbox.py`). It skips everything up to that position, so a transfer can be repeated
+after any failure. A message leaves the log when all subscribers have it. `copies.py` has the rules
+for each subscriber's copy.
 
 While one subscriber lags, the log keeps messages that the others already have. The topic then
 stores its *progress*, the positions of all subscribers, so that the next leader does not start

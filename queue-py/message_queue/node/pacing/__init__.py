@@ -1,1 +1,10 @@
-"""The pacing modules."""
+"""The timing of ticks, syncs and appends, which saves CPU time and disk writes.
+
+Read the modules in this order:
+
+```
+tick_schedule.py    ticking rarely while the node is idle
+sync_gathering.py   sharing one sync among several leaders
+spare_buffer.py     merging the appends for a follower that a commit does not need
+```
+"""

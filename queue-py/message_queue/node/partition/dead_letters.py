@@ -28,8 +28,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from message_queue.api.moves import produce_leading
 from message_queue.api.responses import error_response, has_unknown_outcome
+from message_queue.api.service import produce_leading
 from message_queue.core.delivery.acks import matches_any
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import (

@@ -128,17 +128,14 @@ class ClusterMembership:
 
     def urls(self) -> dict[int, str]:
         """Return the base URLs of the other members, by position."""
-        config = self._node.config
-        urls = {
-            position: f"{config.scheme}://{member.addr}"
+        return {
+            position: self._preferred_url(position, member.addr)
             for position, member in nodes(self.assignment.ring).items()
+            if position != self.assignment.position
         }
-        urls |= {position: self._preferred_url(position, url) for position, url in urls.items()}
-        urls.pop(self.assignment.position, None)
-        return urls
 
-    def _preferred_url(self, position: int, url: str) -> str:
-        """Return the URL from `--peers` if that flag lists the initial members, else `url`."""
+    def _preferred_url(self, position: int, addr: str) -> str:
+        """Return the URL from `--peers` if that flag lists the initial members, else of `addr`."""
         config = self._node.config
         initial_member_count = self.assignment.ring.founders
         if (
@@ -148,7 +145,7 @@ class ClusterMembership:
             and config.peers[self.assignment.position] in (config.public_addr, config.addr)
         ):
             return f"{config.scheme}://{config.peers[position]}"
-        return url
+        return f"{config.scheme}://{addr}"
 
     # --- Announcements ----------------------------------------------------------------------------
 
@@ -200,7 +197,7 @@ class ClusterMembership:
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
             url = f"{node.config.scheme}://{addr}"
-            node.links.add_urls(position, url, self._preferred_url(position, url))
+            node.links.add_urls(position, url, self._preferred_url(position, addr))
 
     def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Response:
         """Record a member's new address, and return the ring with the addresses of the others."""
@@ -229,8 +226,7 @@ class ClusterMembership:
             if position not in node.peers.addresses:
                 node.peers.addresses[position] = member.addr
                 node.peers.ids.setdefault(position, member.id)
-                url = f"{node.config.scheme}://{member.addr}"
-                node.links.add(position, self._preferred_url(position, url))
+                node.links.add(position, self._preferred_url(position, member.addr))
         if has_departed(ring, node.config.position):
             self.leave("the ring change has finished")
         node.notify_change()

@@ -1,7 +1,7 @@
 """A simulation of the replication core together with the real `PartitionMachine`.
 
-It connects them as `node/partition/partition_leader.py` does, but with one batch in flight at a time. The
-clients use long polls, dedupe IDs, groups, delays, priorities, nacks and receipts.
+It connects them as `node/partition/partition_leader.py` does, but with one batch in flight at a
+time. The clients use long polls, dedupe IDs, groups, delays, priorities, nacks and receipts.
 """
 
 from __future__ import annotations

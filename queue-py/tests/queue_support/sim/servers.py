@@ -67,6 +67,8 @@ class Server(Machine):
     Attributes:
         member: The machine whose member this one runs. Only a clone has another than itself.
         refusal: The error with which the latest process has refused to start, or "".
+        node_id: A value for `--id` that replaces the usual one, or "".
+        peers: A value for `--peers` that replaces the usual one, or "".
         joins: Whether the node starts with `--join` instead of `--peers`.
         node: The node that the machine runs, or ran last.
         write_delay_s: An additional time for which each write on the writer thread waits.
@@ -79,7 +81,7 @@ class Server(Machine):
         self.port = 8000 + number
         self.addr = f"127.0.0.1:{self.port}"
         self.member = self
-        self.refusal = ""
+        self.refusal = self.node_id = self.peers = ""
         self.joins = number >= cluster.size
         self.node: QueueNode | None = None
         self.before_next_sync: Callable[[], None] | None = None
@@ -189,11 +191,11 @@ class ServerCluster:
     async def serve(self, machine: Server) -> int:
         """Run a node like `server.run`, but without a real socket. Return its exit code."""
         peers = ",".join(peer.addr for peer in self.servers[: self.size])
-        peers = peers.replace(machine.member.addr, machine.addr)
+        peers = machine.peers or peers.replace(machine.member.addr, machine.addr)
         machine.refusal = ""
         others = ",".join(peer.addr for peer in self.servers if peer is not machine)
         argv = [
-            f"--id={machine.member.name}",
+            f"--id={machine.node_id or machine.member.name}",
             f"--addr={machine.addr}",
             f"--join={others}" if machine.joins else f"--peers={peers}",
             f"--dataDir={machine.directory}",

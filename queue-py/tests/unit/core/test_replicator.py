@@ -36,7 +36,6 @@ from message_queue.core.messages import (
     Summary,
     Vote,
     WithdrawRecord,
-    bodies_of,
     put_entry,
 )
 from message_queue.core.replication import (
@@ -52,6 +51,7 @@ from message_queue.core.replication import (
     RunDraft,
 )
 from message_queue.core.sequence_sets import SequenceSet
+from queue_support.replication_invariants import bodies_of
 
 PARTITION = 0
 EPOCH_A, EPOCH_C = MAX_NODES, MAX_NODES + 2

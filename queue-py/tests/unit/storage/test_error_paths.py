@@ -20,11 +20,11 @@ from message_queue.storage import extent, segments, snapshot
 from message_queue.storage import log as log_module
 from message_queue.storage.integrity import scan
 from message_queue.storage.log import Fsync, SegmentLog
-from message_queue.storage.recovery import read_log, recover
+from message_queue.storage.recovery import read_log
 from message_queue.storage.segments import LogFrame, list_segments, segment_path
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.system import files
-from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
+from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, recover, seal
 from testkit.patches import failing
 
 HALTED = "halted"
@@ -185,7 +185,7 @@ async def test_compaction_reports_a_damaged_put_and_keeps_the_others(tmp_path: P
     store = harness.store
     path = segment_path(tmp_path, 1)
     path.write_bytes(path.read_bytes().replace(b"meta 1", b"meta ?"))
-    await store.compact()
+    await store.compactor.compact()
     found, _ = await store.read(1, [(EPOCH, 2)])
     await store.close()
     assert harness.damage == [(1, ((EPOCH, 1, 1),))]
@@ -201,7 +201,7 @@ async def test_compaction_keeps_the_originals_if_their_copies_fail_to_sync(tmp_p
         failing(segments, "sync_data", errno.EIO),
         pytest.raises(OSError, match="halted"),
     ):
-        await store.compact()
+        await store.compactor.compact()
     await store.close()
     store.log._on_halt.assert_called_once()
     assert 1 in list_segments(tmp_path)
@@ -212,7 +212,7 @@ async def test_compaction_without_space_for_the_segment_list_is_not_damage(tmp_p
     bodies = await harness.bodies(1)
     assert (tmp_path / extent.LIST_FILE).exists()
     with failing(files, "write_durably", errno.ENOSPC):
-        await harness.store.compact()
+        await harness.store.compactor.compact()
         await harness.store.close()
     assert 1 not in list_segments(tmp_path)
     assert not recover(tmp_path).missing
@@ -280,7 +280,7 @@ async def test_compaction_on_a_full_disk_waits_without_halting(tmp_path, fsync) 
     store.log._fsync, store.log._on_halt = fsync, mock.Mock()
     await store.flush()
     with failing(segments, "write_all", errno.ENOSPC) as write:
-        compaction = asyncio.create_task(store.compact())
+        compaction = asyncio.create_task(store.compactor.compact())
         await harness.wait_until(lambda: write.call_count > 1)
         await store.log.force_sync()
         assert 1 in list_segments(tmp_path)
@@ -301,7 +301,7 @@ async def test_stop_during_compaction_loses_nothing(tmp_path: Path, step: str) -
         mock.patch.object(harness.store.log, step, side_effect=asyncio.CancelledError),
         pytest.raises(asyncio.CancelledError),
     ):
-        await harness.store.compact()
+        await harness.store.compactor.compact()
     await harness.store.close()
     await harness.open()
     assert harness.store.states[1].status is ReplicaStatus.VOTER

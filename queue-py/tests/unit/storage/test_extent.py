@@ -16,10 +16,10 @@ import pytest
 
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.integrity.salvage import read_loss
-from message_queue.storage.recovery import recover
 from message_queue.storage.ring_file import read_ring
 from message_queue.storage.segments import segment_path
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
+from queue_support.queue_store import recover
 
 FIXTURE = Path(__file__).parents[2] / "fixtures" / "format_log_extent.tar.xz"
 

@@ -12,10 +12,10 @@ import pytest
 
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage import compaction, extent, segments
-from message_queue.storage.recovery import RecoveryResult, recover
+from message_queue.storage.recovery import RecoveryResult
 from message_queue.storage.segments import LogFrame, list_segments, scan, segment_path
 from message_queue.storage.snapshot import SnapshotUnreadableError, parse, read, snapshot_path
-from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
+from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, recover, seal
 
 pytestmark = pytest.mark.full
 
@@ -166,7 +166,7 @@ async def test_snapshot_never_depends_on_deleted_segment(tmp_path: Path) -> None
         await harness.wait_durable()
     assert await harness.store.compactor.snapshot()
     segments_before = set(list_segments(tmp_path))
-    await harness.store.compact()
+    await harness.store.compactor.compact()
     assert segments_before - set(list_segments(tmp_path)), "compaction deleted no segment"
     snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None

@@ -14,9 +14,8 @@ from unittest import mock
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage.compaction import MOVE_BATCH_FRAMES
-from message_queue.storage.recovery import recover
 from message_queue.storage.segments import HEADER, LogFrame, list_segments, scan, segment_path
-from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, seal
+from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, recover, seal
 
 
 async def test_persisted_records_survive_restart(tmp_path: Path) -> None:
@@ -78,7 +77,7 @@ async def test_compaction_moves_remaining_puts_of_runs(tmp_path: Path) -> None:
         remaining |= {seq: b'"%d"' % seq for seq in range(first, first + 20) if not seq % 7}
         await harness.wait_durable()
     size = harness.store.stats()["log_bytes"]
-    await harness.store.compact()
+    await harness.store.compactor.compact()
     assert harness.store.stats()["log_bytes"] < size / 2
     assert await harness.bodies(1) == remaining
     await harness.store.close()
@@ -99,7 +98,7 @@ async def test_compaction_reads_few_frames_in_each_step(tmp_path: Path) -> None:
     harness.persist(seal(2))
     await harness.wait_durable()
     with mock.patch.object(segment_log, "read", wraps=segment_log.read) as read:
-        await harness.store.compact()
+        await harness.store.compactor.compact()
     assert [len(call.args[0]) for call in read.call_args_list] == [MOVE_BATCH_FRAMES] * 3
     assert await harness.bodies(1) == bodies
     await harness.store.close()
@@ -123,7 +122,7 @@ async def test_compaction_frees_space_and_keeps_state(tmp_path: Path) -> None:
     summaries = {p: harness.store.states[p].summary() for p in (1, 2)}
     bodies = await harness.bodies(1)
     assert len(bodies) == 10
-    await harness.store.compact()
+    await harness.store.compactor.compact()
     assert harness.store.stats()["log_bytes"] < size / 4
     assert await harness.bodies(1) == bodies
     await harness.store.close()
@@ -135,7 +134,7 @@ async def test_compaction_frees_space_and_keeps_state(tmp_path: Path) -> None:
     reopened.persist(ack(1, seq[1], *bodies))
     reopened.persist(puts(1, seq[1] + 1, 1))
     await reopened.wait_durable()
-    await reopened.store.compact()
+    await reopened.store.compactor.compact()
     assert list(await reopened.bodies(1)) == [seq[1] + 1]
     await reopened.store.close()
     last = await StoreHarness(tmp_path).open()
@@ -152,7 +151,7 @@ async def test_read_during_compaction_finds_moved_puts(tmp_path: Path) -> None:
         await harness.wait_durable()
     expected = await harness.bodies(1)
     reads = [asyncio.create_task(harness.bodies(1)) for _ in range(20)]
-    await harness.store.compact()
+    await harness.store.compactor.compact()
     for read in reads:
         assert await read == expected
     await harness.store.close()
@@ -231,7 +230,7 @@ async def test_damaged_segment_is_quarantined_and_valid_records_kept(
     harness = await StoreHarness(tmp_path).open()
     assert list(harness.store.recovered.damaged) == [1]
     assert harness.store.states[1].status is ReplicaStatus.RECOVERING
-    await harness.store.compact()
+    await harness.store.compactor.compact()
     assert list_segments(tmp_path / "quarantine") == [1]
     assert list(await harness.bodies(1)) == [5, 6]
     await harness.store.close()
@@ -291,7 +290,7 @@ async def test_mostly_live_segment_is_not_rewritten(tmp_path: Path) -> None:
     await harness.wait_durable()
     bodies = await harness.bodies(1)
     first_segment = segment_path(tmp_path, 1).read_bytes()
-    await harness.store.compact()
+    await harness.store.compactor.compact()
     assert segment_path(tmp_path, 1).read_bytes() == first_segment
     assert await harness.bodies(1) == bodies
     await harness.store.close()
@@ -320,7 +319,7 @@ async def test_disk_use_is_bounded_with_scattered_live_messages(
         seq += 11
         await harness.wait_durable()
         if harness.store.compactor._is_compaction_due():
-            await harness.store.compact()
+            await harness.store.compactor.compact()
         peak_bytes = max(peak_bytes, harness.store.stats()["log_bytes"])
     assert harness.store.stats()["compactions"] > 3
     assert live_bytes > 9000
