@@ -46,10 +46,13 @@ def pass_through_of(message: Struct) -> PassThrough:
 
 
 def check_format(format_type: type[Struct], other_fields: str) -> None:
-    """Raise `TypeError` unless a format has exactly the pass-through fields and `other_fields`."""
-    expected = {*PassThrough.__struct_fields__, *other_fields.split()}
-    if difference := expected.symmetric_difference(format_type.__struct_fields__):
+    """Raise `TypeError` unless a format has `other_fields` and, in order, the pass-through ones."""
+    fields = tuple(
+        name for name in format_type.__struct_fields__ if name not in other_fields.split()
+    )
+    if fields != PassThrough.__struct_fields__:
         raise TypeError(
-            f"Only one of {format_type.__name__} and PassThrough has {sorted(difference)}. "
+            f"{format_type.__name__} passes {fields} through, but PassThrough has "
+            f"{PassThrough.__struct_fields__}. "
             'See "Adding a message field" in DESIGN.md.'
         )

@@ -132,7 +132,7 @@ class QueueNode:
         self.events = events
         self.incarnation = data_dir.next_incarnation(wall_ms())
         self.leaders: dict[int, PartitionLeader] = {}
-        self.peers = PeerTable(assignment.ring, config)
+        self.peers = PeerTable.from_assignment(assignment, config)
         self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Completed with the reason for the first fatal failure. The server then shuts down."""
         self.tasks = halting("a background task", self._halt)

@@ -75,7 +75,7 @@ def test_field_stays_with_its_message(tmp_path: Path, field: str, options: dict[
             page = await cluster.call("GET", f"/admin/backup?after={page['next']}")
             records += [each for each in page["records"] if each.get("queue") == "jobs.dead"]
         copies = [each | {"queue": "restored"} for each in records]
-        await cluster.call("POST", "/admin/restore", {"id": "test", "records": copies})
+        await cluster.call("POST", "/admin/restore", {"run": 1, "offset": 0, "records": copies})
         assert (await receive_and_return("restored"))[0]["source"] == "jobs"
 
     simulate(1, tmp_path, script)

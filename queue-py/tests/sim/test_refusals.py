@@ -86,6 +86,7 @@ def test_node_reports_copying_only_while_it_fetches(tmp_path: Path) -> None:
         await asyncio.sleep(0.9)
         assert replaced.node.lifecycle.reason is Reason.COPYING
         cluster.isolate(replaced)
+        owner.are_reads_hung = other.are_reads_hung = False
         await cluster.until(lambda: len(replaced.node.peers.silent) == 2)
         assert replaced.node.lifecycle.reason not in (None, Reason.COPYING)
 

@@ -25,6 +25,7 @@ message, and the message is held until its removal commits.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum, StrEnum
 from functools import lru_cache
 from operator import attrgetter
@@ -32,7 +33,6 @@ from typing import Final, final
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import asdict
 
 from message_queue.core.operations import MAX_DELAY_MS, NewMessage, Ticket
 from message_queue.core.pass_through import (
@@ -393,6 +393,7 @@ UNREADABLE_BYTES: Final = 256
 """The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""
 _decoder: Final[msgspec.msgpack.Decoder[Meta]] = msgspec.msgpack.Decoder(Meta)
 _encoder: Final = msgspec.msgpack.Encoder()
+_WITHOUT_PASS_THROUGH: Final = NO_PASS_THROUGH.as_keywords()
 _MARK_PREFIXES: Final = (
     _encoder.encode(DedupeMark("", "", 0, 0))[:2],
     _encoder.encode(DedupeMarks("", (), 0))[:2],
@@ -400,9 +401,8 @@ _MARK_PREFIXES: Final = (
 """The array header and the tag by which a mark is recognized without decoding it."""
 
 
-def encode_meta(meta: Meta) -> bytes:
-    """Encode a meta for `PutDraft.meta`."""
-    return _encoder.encode(meta)
+encode_meta: Final[Callable[[Meta], bytes]] = _encoder.encode
+"""Encodes a meta for `PutDraft.meta`."""
 
 
 def decode_meta(raw: bytes) -> Meta:
@@ -426,10 +426,10 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
         return raw
     if is_plain(meta):
         priority = meta.priority and min(max(meta.priority, 0), 9)
-        return PlainMeta(meta.queue, priority, max(0, meta.enqueued_ms))
+        return PlainMeta(meta.queue, priority, meta.enqueued_ms if meta.enqueued_ms > 0 else 0)
     if pass_through_values(meta) == NO_VALUES:
         return raw
-    return _encoder.encode(msgspec.structs.replace(meta, **asdict(NO_PASS_THROUGH)))
+    return _encoder.encode(msgspec.structs.replace(meta, **_WITHOUT_PASS_THROUGH))
 
 
 def is_plain(meta: MessageMeta) -> bool:
@@ -445,16 +445,19 @@ meta_key: Final = attrgetter(
 
 def build_meta(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> MessageMeta:
     """Build the meta of a message that is enqueued now. A copy is dated back to its publish."""
-    age_ms = min(message.age_ms or 0, now_ms)
+    age_ms = min(message.age_ms, now_ms) if message.age_ms else 0
+    # Keyword arguments would be slower. `check_format` has verified the order of these fields.
+    headers, *last_fields = pass_through_values(message)
     return MessageMeta(
         queue,
         now_ms - age_ms,
         message.wall_ms or wall_ms - age_ms,
-        group=message.group_id,
-        priority=message.priority,
-        ready_at_ms=now_ms + message.delay_ms if message.delay_ms else 0,
-        expires_ms=now_ms + message.ttl_ms if message.ttl_ms else 0,
-        **asdict(pass_through_of(message)),
+        headers,
+        message.group_id,
+        message.priority,
+        now_ms + message.delay_ms if message.delay_ms else 0,
+        now_ms + message.ttl_ms if message.ttl_ms else 0,
+        *last_fields,
     )
 
 

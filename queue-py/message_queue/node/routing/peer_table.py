@@ -6,8 +6,8 @@ import logging
 from collections.abc import Set
 
 from message_queue.config import Config
-from message_queue.core.messages import Membership
 from message_queue.core.placement.membership import nodes
+from message_queue.node.ring.bootstrap import RingAssignment
 
 log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
 
@@ -15,14 +15,24 @@ log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
 class PeerTable:
     """The nodes of the cluster by position, including the local node."""
 
-    def __init__(self, ring: Membership, config: Config) -> None:
-        self.ids = {position: member.id for position, member in nodes(ring).items()}
+    def __init__(self, ids: dict[int, str], addresses: dict[int, str]) -> None:
+        self.ids = ids
         """The ID of each node, which is empty while it is unknown. Departed nodes stay listed."""
-        self.addresses = {position: member.addr for position, member in nodes(ring).items()}
+        self.addresses = addresses
         """The address that each node announces, which differs from `--peers` behind a proxy."""
         self.silent: frozenset[int] = frozenset()
         """The peers that have stopped responding, although their connections may be open."""
-        self.record(config.position, config.node_id, str(config.public_addr))
+
+    @classmethod
+    def from_assignment(cls, assignment: RingAssignment, config: Config) -> PeerTable:
+        """Create the table for a node that is starting."""
+        members = nodes(assignment.ring)
+        table = cls(
+            {position: member.id for position, member in members.items()},
+            {position: member.addr for position, member in members.items()},
+        )
+        table.record(config.position, config.node_id, str(config.public_addr))
+        return table
 
     def record(self, position: int, node_id: str, address: str) -> None:
         """Store the ID and the address that a node has announced."""

@@ -330,7 +330,14 @@ def test_mixed_batch_keeps_order_bodies_and_ids() -> None:
     ids = [parse_id(text) for text in harness.body(token)["ids"]]
     taken = harness.take("q", 50)
     assert [entry.body for entry in taken] == [b'"2"', b'"0"', b'"1"', b'"3"', b'"4"', b'"5"']
-    assert [entry.headers for entry in taken] == [None, None, None, b'{"a":1}', None, None]
+    assert [entry.pass_through.headers for entry in taken] == [
+        None,
+        None,
+        None,
+        b'{"a":1}',
+        None,
+        None,
+    ]
     lsn_by_body = {entry.body: entry.lsn for entry in taken}
     assert ids == [(PARTITION, lsn_by_body[b'"%d"' % n]) for n in range(6)]
 
