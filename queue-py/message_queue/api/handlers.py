@@ -52,7 +52,6 @@ _redrive_decoder: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decode
     RedriveBody | None
 )
 _ring_decoder = msgspec.json.Decoder(RingBody)
-_encode = msgspec.json.Encoder().encode
 MAX_CACHED_QUERY_BYTES = 512
 """Longest consume query that is cached after parsing, since consumers repeat their queries."""
 
@@ -173,7 +172,9 @@ class Handlers:
             rows = [row for row in listing["queues"] if scope.covers(row["queue"])]
             page = listing | select_page(rows, "queue", query)
         request.respond(
-            _encode(page | {"queues": msgspec.Raw(await encode_json_list(page["queues"]))})
+            msgspec.json.encode(
+                page | {"queues": msgspec.Raw(await encode_json_list(page["queues"]))}
+            )
         )
 
     async def queue(self, request: Request) -> None:
@@ -188,7 +189,7 @@ class Handlers:
         name = self._queue_name(request)
         if isinstance(body.dead_letter, str):
             self._access.scope(request.headers).require(check_name(body.dead_letter, "dead_letter"))
-        respond(await self._service.configure(name, _encode(body), forward), request)
+        respond(await self._service.configure(name, msgspec.json.encode(body), forward), request)
 
     async def peek(self, request: Request) -> None:
         """Handle `GET /queues/{queue}/peek`."""
@@ -238,7 +239,7 @@ class Handlers:
         query = read_query(request.target, RingQuery)
         if query.queue is not None:
             self._access.scope(request.headers).require(query.queue)
-        request.respond(_encode(self._service.ring(query.queue)))
+        request.respond(msgspec.json.encode(self._service.ring(query.queue)))
 
     async def join(self, request: Request) -> None:
         """Handle `POST /admin/join`."""

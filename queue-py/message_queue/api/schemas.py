@@ -39,8 +39,6 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.json_body import field_error
 from message_queue.vendor.nodekit.http.request import Request
 
-MAX_JSON_DEPTH = json_body.MAX_DEPTH
-
 T = TypeVar("T")
 may_be_deep = json_body.is_too_deep
 

@@ -50,7 +50,6 @@ from message_queue.vendor.nodekit.http.routes import Route
 _subscription_decoder: msgspec.json.Decoder[SubscriptionBody | None] = msgspec.json.Decoder(
     SubscriptionBody | None
 )
-_encode = msgspec.json.Encoder().encode
 _TOPIC_PARAMETER = {"topic": 'The name of the topic. Example: "events"'}
 _SUBSCRIPTION_PARAMETERS = _TOPIC_PARAMETER | {"queue": 'The name of the queue. Example: "jobs"'}
 _STATUSES = {200: "OK", 400: "Invalid request", 421: "Wrong node (forward=false)", 503: "No quorum"}
@@ -79,7 +78,7 @@ class TopicHandlers:
             if scope.covers(topic["topic"])
         ]
         page = select_page(topics, "topic", query)
-        request.respond(_encode({**page, "complete": listing["complete"]}))
+        request.respond(msgspec.json.encode({**page, "complete": listing["complete"]}))
 
     async def topic(self, request: Request) -> None:
         """Handle `GET /topics/{topic}`."""
@@ -118,7 +117,7 @@ class TopicHandlers:
         if response.status == 200:
             scope = self._access.scope(request.headers)
             topic = hide_subscriptions(msgspec.json.decode(response.body), scope)
-            response = Response(200, _encode(topic))
+            response = Response(200, msgspec.json.encode(topic))
         respond(response, request)
 
 

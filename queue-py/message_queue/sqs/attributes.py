@@ -72,7 +72,6 @@ KNOWN_ATTRIBUTES: Final = SETTABLE_ATTRIBUTES | {
     CREATED_KEY,
     MODIFIED_KEY,
 }
-_encode: Final = msgspec.json.Encoder().encode
 # The SQS defaults for a new queue, which replace the native defaults.
 NEW_QUEUE_SETTINGS: Final[Mapping[str, object]] = {
     "visibility_ms": 30_000,
@@ -211,7 +210,7 @@ def from_stats(stats: Mapping[str, Any], region: str) -> dict[str, str]:
         result["MessageRetentionPeriod"] = str(settings.retention_ms // 1000)
     if settings.dead_letter is not None and settings.max_deliveries is not None:
         policy = RedrivePolicy(arn(settings.dead_letter, region), settings.max_deliveries)
-        result["RedrivePolicy"] = _encode(policy).decode()
+        result["RedrivePolicy"] = msgspec.json.encode(policy).decode()
     if queue.endswith(".fifo"):
         result |= _FIFO_DEFAULTS
     return result | {

@@ -56,7 +56,6 @@ _FIFO_NEEDS_ID: Final = (
     "provided explicitly"
 )
 _WRONG_QUEUE_TYPE: Final = "The request include parameter that is not valid for this queue type."
-_encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
 Scalar = str | int | float | bool | None
 
@@ -136,7 +135,13 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
         # On a standard queue, the group ID only names a tenant and does not affect order.
         headers[GROUP_HEADER] = _check_token(params.MessageGroupId, "MessageGroupId")
     message = NewMessage(
-        _encode(text), _encode(headers) if headers else None, delay_ms, 0, 0, dedupe_id, group_id
+        msgspec.json.encode(text),
+        msgspec.json.encode(headers) if headers else None,
+        delay_ms,
+        0,
+        0,
+        dedupe_id,
+        group_id,
     )
     body_md5 = md5(body, usedforsecurity=False).hexdigest()
     return PreparedMessage(message, body_md5, attributes_md5, system_md5)

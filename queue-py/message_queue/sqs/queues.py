@@ -36,7 +36,6 @@ from message_queue.sqs.schemas import (
 )
 
 MAX_LIST_RESULTS: Final = 1000
-_encode: Final = msgspec.json.Encoder().encode
 
 
 class QueueActions:
@@ -137,7 +136,7 @@ class QueueActions:
         if changes.get("dead_letter") is not None:
             await self._check_dead_letter_target(request, queue, changes["dead_letter"])
         protections.warn_if_requested(f"queue {queue}", changes.get("sqs", {}))
-        response = await self._service.configure(queue, _encode(changes))
+        response = await self._service.configure(queue, msgspec.json.encode(changes))
         if response.status != 200:
             raise to_sqs_error(response)
         self._cache.invalidate(queue)

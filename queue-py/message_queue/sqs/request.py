@@ -23,7 +23,6 @@ JSON_CONTENT_TYPE: Final = "application/x-amz-json-1.0"
 DEFAULT_REGION: Final = "us-east-1"
 _SCOPE: Final = re.compile(r"Credential=[^/,]*/\d*/([a-z0-9-]{1,40})/", re.ASCII)
 _PATH_PREFIX: Final = re.compile(r"/[\w.~%/-]{0,255}", re.ASCII)
-_encode: Final = msgspec.json.Encoder().encode
 PendingAction = Coroutine[Any, Any, None]
 
 
@@ -51,7 +50,7 @@ class SqsRequest:
     def respond(self, result: object) -> None:
         """Send a successful response. `result` must match the action's output in the SQS model."""
         headers = (("x-amzn-RequestId", self.http_request.request_id),)
-        self.http_request.respond(_encode(result), 200, headers, JSON_CONTENT_TYPE)
+        self.http_request.respond(msgspec.json.encode(result), 200, headers, JSON_CONTENT_TYPE)
 
     def reject(self, error: SqsError) -> None:
         """Send an error response."""
@@ -60,7 +59,9 @@ class SqsRequest:
             ("x-amzn-query-error", f"{error.code};{error.fault}"),
         )
         body = {"__type": f"com.amazonaws.sqs#{error.shape}", "message": error.message}
-        self.http_request.respond(_encode(body), error.status, headers, JSON_CONTENT_TYPE)
+        self.http_request.respond(
+            msgspec.json.encode(body), error.status, headers, JSON_CONTENT_TYPE
+        )
 
     def complete(self, make_result: Callable[[Response], object], response: Response) -> None:
         """Respond with `make_result(response)`, or with the error in a leader's response.

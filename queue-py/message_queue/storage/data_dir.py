@@ -25,7 +25,7 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
         ConfigError: The directory belongs to another node, cluster or service, is in use, or cannot
             be read or created. Nothing has been written.
     """
-    # A start with --peers has already compared the identity, in `bootstrap.choose_assignment`.
+    # A start with --peers has already compared the identity, in `bootstrap.initial_assignment`.
     mismatch = (
         "was created for another cluster or position. To join this cluster, start the node with "
         "an empty directory"

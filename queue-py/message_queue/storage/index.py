@@ -325,14 +325,10 @@ class Index:
 
     def drop(self, partition: int, lsn: int) -> None:
         """Remove a put from the index if it is present."""
-        blocks = self._partitions.get(partition)
-        block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
-        if blocks is None or block is None:
-            return
-        position = block.find(lsn & _ROW_MASK)
-        if position >= 0 and block.lengths[position]:
+        if (indexed_row := self.row(partition, lsn)) is not None:
+            block, position = indexed_row
             self._clear(block, position, lsn & _ROW_MASK)
-            self._shrink(partition, blocks, lsn >> BLOCK_BITS, block)
+            self._shrink(partition, self._partitions[partition], lsn >> BLOCK_BITS, block)
 
     # Bulk operations
 

@@ -30,7 +30,6 @@ GROUP_HEADER: Final = "AWS.MessageGroupId"
 """The header that holds an SQS or SNS group ID. Only `group_id` affects the order of delivery."""
 AGE_STEP_MS: Final = 100
 """A copy's age is rounded down to a multiple of this, so that copies can share their metadata."""
-_json = msgspec.json.Encoder()
 _headers_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
@@ -82,7 +81,7 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
             delay_ms=max(0, message.delay_ms - age_ms),
             ttl_ms=max(0, message.ttl_ms - age_ms),
             dedupe_id=None,
-            provenance=b'"topic":' + _json.encode(topic),
+            provenance=b'"topic":' + msgspec.json.encode(topic),
             age_ms=age_ms - age_ms % AGE_STEP_MS,
         )
 
@@ -134,4 +133,4 @@ def _with_sns_group(message: NewMessage, queue: str, options: Subscription) -> N
     headers = {**_headers_decoder.decode(message.headers or b"{}"), GROUP_HEADER: message.group_id}
     # Only SNS's `Subscribe` sets `must_exist`, and it treats every queue as an SQS queue.
     group_id = None if options.must_exist else message.group_id
-    return replace(message, group_id=group_id, headers=_json.encode(headers))
+    return replace(message, group_id=group_id, headers=msgspec.json.encode(headers))

@@ -91,7 +91,6 @@ A replication batch never splits a `ProduceBatch`.
 """
 MARKS_PER_ENTRY = 2
 """Purging this many groups of dedupe marks takes about as long as purging one entry."""
-_json = msgspec.json.Encoder()
 _settings_decoder = msgspec.json.Decoder(Settings)
 
 
@@ -324,7 +323,7 @@ class PartitionMachine:
         if isinstance(new_settings, InvalidField):
             return new_settings
         result = Configured(op.queue, new_settings)
-        draft = SetDraft(SETTINGS_PREFIX + op.queue, _json.encode(new_settings))
+        draft = SetDraft(SETTINGS_PREFIX + op.queue, msgspec.json.encode(new_settings))
         self._add(SettingChange(token, result, draft, op.queue, new_settings))
         return None
 

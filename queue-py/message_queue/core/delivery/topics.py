@@ -74,7 +74,6 @@ Each entry stores the names of its targets.
 """
 Matches = dict[Filter, set[int]]
 """For each filter, the positions of the matching messages in a publish."""
-_json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 
 
@@ -198,7 +197,7 @@ class PartitionTopics:
         merged = {**topic.attributes, **op.attributes}
         attributes = {name: text for name, text in merged.items() if text is not None}
         result = self.describe(replace(topic, attributes=attributes))
-        self._store(token, result, _key(op.topic), _json.encode(attributes))
+        self._store(token, result, _key(op.topic), msgspec.json.encode(attributes))
 
     def subscriber(self, topic: str, queue: str) -> Subscriber | None:
         """Return a queue's committed subscription to a topic, if any."""
@@ -234,7 +233,7 @@ class PartitionTopics:
             self._store(0, Outcome.DONE, _key(op.topic), b"{}")
         existing = self.subscriber(op.topic, op.queue)
         since = self._machine.last_lsn if existing is None else existing.since
-        value = _json.encode(_StoredSubscription(op.subscription, since))
+        value = msgspec.json.encode(_StoredSubscription(op.subscription, since))
         result = SubscriptionChanged(op.topic, op.queue, is_subscribed=True)
         self._store(token, result, _key(op.topic, op.queue), value)
         return None
@@ -294,7 +293,7 @@ class PartitionTopics:
             > MAX_BATCH
         ):
             topic.progress = progress
-            self._machine.store_note(0, PROGRESS_PREFIX + topic.name, _json.encode(progress))
+            self._machine.store_note(0, PROGRESS_PREFIX + topic.name, msgspec.json.encode(progress))
 
     # Messages
 

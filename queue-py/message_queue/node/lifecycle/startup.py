@@ -17,7 +17,6 @@ from message_queue.core.placement.proof import find_unproven, has_single_copies,
 from message_queue.node.lifecycle.directory import SERVICE, Holdings, NodeDirectory, read_holdings
 from message_queue.node.ring import bootstrap
 from message_queue.storage.integrity.inspection import inspect_log
-from message_queue.storage.integrity.metadata_repair import read_intact_metadata
 from message_queue.storage.integrity.salvage import record_loss, salvage
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import ALL_PARTITIONS, RecoveryResult
@@ -116,7 +115,7 @@ class ClosedDirectory(NodeDirectory):
         if is_in_use(path):
             raise ConfigError(f"{path} is in use by another process")
         self._incarnation = read_readable_parts(path / "incarnation")
-        assignment = bootstrap.choose_assignment(config, *read_intact_metadata(path))
+        assignment = bootstrap.initial_assignment(config)
         position, ring = (assignment.position, assignment.ring) if assignment else (-1, None)
         partitions = required_partitions(ring, position) if ring else ()
         self._recovered = RecoveryResult()  # Two indexes of a large log may not fit in memory.

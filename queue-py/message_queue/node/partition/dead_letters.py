@@ -62,7 +62,6 @@ _REDRIVE_RESPONSE_TIMEOUT_S = 1.2
 _MAX_SKIPPED = 10_000
 """A redrive stops after it has skipped this many messages that it is not meant to move."""
 _STORED_STATUSES = (200, 201)
-_json = msgspec.json.Encoder()
 
 
 class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -291,7 +290,7 @@ class DeadLetterMover:
             moved=True,
             wall_ms=entry.wall_ms,
             # The provenance is stored without the enclosing braces.
-            **entry.pass_through.as_keywords(provenance=_json.encode(provenance)[1:-1]),
+            **entry.pass_through.as_keywords(provenance=msgspec.json.encode(provenance)[1:-1]),
         )
 
     def _id_of(self, entry: MessageEntry) -> str:
@@ -329,7 +328,7 @@ class DeadLetterMover:
         }
         if progress.missing:
             body["missing"] = sorted(progress.missing)
-        return Response(200, _json.encode(body))
+        return Response(200, msgspec.json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
         """Resume the moves that the previous leader recorded in `notes` but did not finish."""
@@ -415,7 +414,9 @@ class DeadLetterMover:
             ):
                 skipped.add(entry.lsn)
                 continue
-            topic = b'"topic":' + _json.encode(provenance.topic) if provenance.topic else None
+            topic = (
+                b'"topic":' + msgspec.json.encode(provenance.topic) if provenance.topic else None
+            )
             message = NewMessage(
                 body,
                 priority=provenance.priority,
@@ -516,9 +517,7 @@ def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEn
 
 def _decode_provenance(entry: MessageEntry) -> Provenance | None:
     """Return the provenance of a dead letter, or None if a client produced the message directly."""
-    if entry.pass_through.provenance is None:
-        return None
     try:
-        return _provenance_decoder.decode(b"{" + entry.pass_through.provenance + b"}")
+        return _provenance_decoder.decode(b"{%b}" % (entry.pass_through.provenance or b""))
     except msgspec.MsgspecError:
         return None

@@ -36,7 +36,6 @@ from message_queue.storage.store import Store
 
 PAGE_BYTES: Final = 1 << 20
 PAGE_TIME_S: Final = 0.25
-_json = msgspec.json.Encoder()
 
 
 class Clocks(Protocol):
@@ -87,7 +86,7 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
     held = leader.store.states[leader.partition].held
     if any(lsn not in puts and held.has(*unpack_lsn(lsn)) for lsn in lsns):
         return definite_failure("Message unreadable here")
-    records = list(map(_json.encode, _declarations(leader))) if starts_pass else []
+    records = list(map(msgspec.json.encode, _declarations(leader))) if starts_pass else []
     position, after_queue = lsn_from_wire(op.after), op.after_queue
     size = 0
     copies: dict[int, TopicPosition] = {}
@@ -97,7 +96,7 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
         if record is not None and (is_match is None or await is_match()):
             if source is not None:
                 copies[len(records)] = source
-            records.append(_json.encode(record))
+            records.append(msgspec.json.encode(record))
             size += len(records[-1])
         # Headers and a topic's copies are known only after the read.
         if size > PAGE_BYTES or asyncio.get_running_loop().time() > deadline_s:

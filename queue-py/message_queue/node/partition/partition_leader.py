@@ -113,7 +113,6 @@ _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
 _DISK_FULL = error_response(507, WriteBlockReason.FULL.value, 5, definite=True)
 _DISK_FAILING = error_response(503, WriteBlockReason.FAILING.value, 1, definite=True)
 _REVOKED = error_response(409, "Consumer was replaced")
-_json = msgspec.json.Encoder()
 
 
 def _resolve(future: asyncio.Future[Response | None], response: Response | None) -> None:
@@ -379,11 +378,7 @@ class PartitionLeader:
 
     async def store_note(self, key: str, value: bytes) -> bool:
         """Store a note for the next leader. Return False if it may not have been stored."""
-        future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
-        token = self._next_token()
-        self.machine.store_note(token, key, value)
-        self._wait_for_commit(token, partial(_resolve, future))
-        response = await future
+        response = await self._commit(lambda token: self.machine.store_note(token, key, value))
         return response is not None and response.status == 200
 
     # --- Consumers --------------------------------------------------------------------------------
@@ -714,7 +709,7 @@ class PartitionLeader:
         stats = self.queue_stats(queue)
         if op.with_configured:
             stats["configured"] = self.machine.queues.table.by_name[queue].configured
-        return Response(200, _json.encode(stats))
+        return Response(200, msgspec.json.encode(stats))
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""

@@ -31,13 +31,13 @@ from message_queue.core.placement.membership import has_departed, initial_ring
 from message_queue.core.replication import is_valid_ring
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
+from message_queue.storage.integrity.metadata_repair import read_intact_metadata
 from message_queue.vendor.nodekit.config.cluster_secret import ClusterSecret
 from message_queue.vendor.nodekit.config.errors import DirectoryError
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.resolver import new_session
-from message_queue.vendor.nodekit.system.data_dir import stored_identity
 from message_queue.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger("message_queue.node.bootstrap")
@@ -94,15 +94,7 @@ def initial_assignment(config: Config) -> RingAssignment | None:
         ConfigError: The stored state is unreadable or contradicts the flags, or the node has left
             the cluster.
     """
-    stored = stored_identity(config.data_dir, Identity)
-    ring = ring_file.read_ring(config.data_dir) if stored is not None else None
-    return choose_assignment(config, stored, ring)
-
-
-def choose_assignment(
-    config: Config, stored: Identity | None, ring: Membership | None
-) -> RingAssignment | None:
-    """Return the result of `initial_assignment`, given the stored identity and ring."""
+    stored, ring = read_intact_metadata(config.data_dir)
     if stored is not None and stored.node_id != config.node_id:
         raise DirectoryError(
             f"{config.data_dir} belongs to queue node {stored.node_id!r}, not to "

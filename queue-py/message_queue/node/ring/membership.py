@@ -59,7 +59,6 @@ DISCOVERY_INTERVAL_S = 1.0
 """How often to search for disconnected members, which may have a new address."""
 DISCONNECT_DELAY_S = 1.0
 """How long the connection to a departed node stays open, so that the node learns of its removal."""
-_json = msgspec.json.Encoder()
 
 # The HTTP status and the error for each reason.
 _REJECTIONS = {
@@ -403,7 +402,7 @@ class ClusterMembership:
                 else:
                     status = "member"
         body = {"status": status, "addr": op.addr, "position": position, "version": ring.version}
-        return Response(http_status, _json.encode(body))
+        return Response(http_status, msgspec.json.encode(body))
 
     async def admit(self, request: JoinRequest) -> RingAssignment | Response:
         """Handle `POST /peer/join`: admit a new node, or record a member's new address."""

@@ -48,7 +48,6 @@ _PLACEHOLDERS: Final = {
 No verifier accepts them: SNS has no signature version 0, and the domain `invalid` never resolves
 (RFC 6761, section 6.4).
 """
-_encode: Final = msgspec.json.Encoder().encode
 
 
 class PublishResult(msgspec.Struct):
@@ -132,7 +131,7 @@ def _encode_envelope(envelope: dict[str, object]) -> bytes:
     A stored body is a JSON value, and that of an SQS message is a string. The envelope is therefore
     encoded twice: first into the text, and then as a JSON string.
     """
-    return _encode(_encode(envelope).decode())
+    return msgspec.json.encode(msgspec.json.encode(envelope).decode())
 
 
 def _prepare(
@@ -185,7 +184,7 @@ def _prepare(
         if value.StringValue is not None  # Filters ignore binary attributes.
     }
     wrapped = replace(bare, body=_encode_envelope(envelope))
-    return Publication(raw, wrapped, _encode(filter_values), provisional_id)
+    return Publication(raw, wrapped, msgspec.json.encode(filter_values), provisional_id)
 
 
 def _check_fifo_parameters(params: Notification, options: QueueOptions) -> None:

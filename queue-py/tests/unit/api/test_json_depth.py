@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from message_queue.api.schemas import MAX_JSON_DEPTH, ProduceBody, decode_json, may_be_deep
+from message_queue.api.schemas import ProduceBody, decode_json, may_be_deep
 from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.json_body import MAX_DEPTH
 
 _produce_decoder = msgspec.json.Decoder(ProduceBody)
 _texts = st.text('[]{}"\\,:ab', max_size=6)
@@ -37,10 +38,10 @@ def nest(value: Any, levels: int) -> Any:
 
 
 @settings(max_examples=60, deadline=None)
-@given(values=st.lists(_values, max_size=5), levels=st.integers(MAX_JSON_DEPTH - 8, 70))
+@given(values=st.lists(_values, max_size=5), levels=st.integers(MAX_DEPTH - 8, 70))
 def test_depth_check_matches_actual_depth(values: list[Any], levels: int) -> None:
-    value = [nest(values, levels), [[]] * MAX_JSON_DEPTH]
-    assert may_be_deep(json.dumps(value).encode()) == (depth(value) > MAX_JSON_DEPTH)
+    value = [nest(values, levels), [[]] * MAX_DEPTH]
+    assert may_be_deep(json.dumps(value).encode()) == (depth(value) > MAX_DEPTH)
 
 
 def test_depth_check_distinguishes_wide_from_deep_batches() -> None:
@@ -99,6 +100,6 @@ def test_depth_limit_is_independent_of_batch_size(other_message_count: int) -> N
 
     decoder = msgspec.json.Decoder(ProduceBody)
     # The request object, the message list and the message object add three levels.
-    assert decode_json(encode_batch(MAX_JSON_DEPTH - 3), decoder).queue == "q"
+    assert decode_json(encode_batch(MAX_DEPTH - 3), decoder).queue == "q"
     with pytest.raises(ApiError, match="too deeply"):
-        decode_json(encode_batch(MAX_JSON_DEPTH - 2), decoder)
+        decode_json(encode_batch(MAX_DEPTH - 2), decoder)
