@@ -1,7 +1,7 @@
-"""Start a secure store node or a witness, or run an admin command.
+"""Start a secure store node or a witness, or run any subcommand of `secure-store`.
 
 `python main.py --help` lists the node's flags. `python main.py token --help` shows the help of one
-admin command.
+subcommand.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ if __name__ == "__main__":
     if sys.version_info < MIN_PYTHON:
         sys.exit(f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}.")
 
-    # Only a server needs these handlers. Admin commands keep the default signal behavior.
-    if not sys.argv[1:] or sys.argv[1].startswith("-") or sys.argv[1] == "witness":
+    # Only a server needs these handlers. Other commands keep the default signal behavior.
+    if not sys.argv[1:] or sys.argv[1].startswith("-") or sys.argv[1] in ("serve", "witness"):
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, exit_immediately)
         if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
@@ -38,9 +38,9 @@ if __name__ == "__main__":
 
     # Importing takes a few tenths of a second, so the handlers are installed first.
     try:
-        from secure_store.cli.script import main
+        from secure_store.vendor.nodekit.system import process
 
-        sys.exit(main(sys.argv[1:]))
+        sys.exit(process.run_script("secure_store"))
     except ModuleNotFoundError as error:
         install = f'python -m pip install -r "{REQUIREMENTS}"'
         sys.exit(f"The package {error.name} is missing, so run: {install}")

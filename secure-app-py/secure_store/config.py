@@ -35,7 +35,7 @@ from secure_store.vendor.nodekit.config.settings import (
     yes_or_no,
 )
 from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
-from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system import remedies
 
 ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
 MAX_NAME_BYTES = 64
@@ -45,15 +45,9 @@ TLS_CA_HELP = (
     "PEM file with the CA certificates to trust. Unless its certificate is pinned, another process "
     "of the cluster must present one that they have issued for the host in its address."
 )
-ABOUT = "Run one node of the secure key-value store. For the admin commands, see:\n"
-COMMANDS = (
-    "init|witness|cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
-)
-
-
-def command_line(command: str) -> str:
-    """Return an admin command with the program name in use, `main.py` or `secure-store`."""
-    return f"{process.program.removesuffix(' serve')} {command}"
+ABOUT = "Run one node of the secure key-value store."
+TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable, not a token
+DEMO_TOKEN_FILE = Path(__file__).with_name("demo.token")  # The README's public admin token.
 
 
 def _parse_name(text: str) -> str:
@@ -276,24 +270,63 @@ class Config:
         """Whether the demo tokens are enabled: only on loopback, and without `--tokens_file`."""
         return self.addr.is_loopback and self.tokens_file is None
 
+    @property
+    def fresh_start(self) -> str:
+        """The sentence with which each refusal ends on a loopback address."""
+        return remedies.fresh_start(self.data_dir, is_loopback=self.addr.is_loopback)
+
+    def offline_command(self, *arguments: str | Path) -> str:
+        """Return the text of a command that reads this node's files."""
+        if self.master_key_file is not None:
+            arguments += ("--master_key_file", self.master_key_file)
+        if self.audit_files[0] != self.data_dir / "audit" / "audit.log":
+            arguments += ("--audit_file", self.audit_files[0])
+        return remedies.command(*arguments, "--data_dir", self.data_dir)
+
+    def doctor_command(self) -> str:
+        """Return the text of the command that checks this node's data and certificate."""
+        return self.offline_command("doctor", "--cert", self.cert, "--key", self.key)
+
+    def online_command(self, *arguments: str | Path, peer_url: str = "") -> str:
+        """Return the text of a command that sends a request to this node, or to `peer_url`.
+
+        `/readyz` shows such texts to any client, so they lead to no token but the public one.
+        """
+        local = Address("localhost", self.addr.port) if self.addr.is_wildcard else self.addr
+        arguments += ("--url", peer_url or f"https://{local}")
+        if peer_url and self.tls_ca and not self.peer_certs:
+            arguments += ("--ca", self.tls_ca)
+        else:
+            for cert in (self.cert, *self.peer_certs):
+                arguments += ("--cert", cert)
+        if self.demo_tokens:
+            return remedies.command(*arguments, "--token_file", DEMO_TOKEN_FILE)
+        return f"{remedies.command(*arguments)} with an admin token in {TOKEN_VARIABLE}"
+
     def _check_non_loopback_requirements(self) -> None:
         """On a non-loopback address, require explicit tokens, certificate and master key."""
         problem = ""
         if self.tokens_file is None:
             problem = "--tokens_file is required (the demo tokens work only on loopback)"
         elif not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
-            problem = f"--master_key_file is required ({command_line('key')} creates one)"
+            command = remedies.command("key", "make", f"{self.node_id}.master.key")
+            problem = f"--master_key_file is required ({command} creates one)"
         elif not (self.cert.exists() and self.key.exists()):
-            problem = (
-                f"{self.cert} and {self.key} are required ({command_line('cert')} creates them)"
-            )
+            command = cert_command(self.cert, self.key, addresses.parse_address(self.url))
+            problem = f"{self.cert} and {self.key} are required ({command} creates them)"
         if problem:
             raise ConfigError(f"--addr: {self.addr} is a non-loopback address: {problem}")
 
 
+def cert_command(cert: Path, key: Path, address: Address) -> str:
+    """Return the command that creates a certificate and its key for an address."""
+    host = () if address.is_wildcard else ("--host", address.host)
+    return remedies.command("cert", "--cert", cert, "--key", key, *host)
+
+
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Build the configuration, or raise `ConfigError` if it is invalid."""
-    return settings.load(Config, argv, environ, ENV_PREFIX, ABOUT + command_line(COMMANDS))
+    return settings.load(Config, argv, environ, ENV_PREFIX, ABOUT)
 
 
 def https_url(text: str, flag: str) -> str:

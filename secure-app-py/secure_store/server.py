@@ -1,4 +1,4 @@
-"""Startup and shutdown of a node.
+"""Startup and shutdown of a node. `serve` shows the steps in their order.
 
 The node serves until it receives SIGTERM or Ctrl-C, and then stops within five seconds. To repair a
 damaged database or to save a deleted one, it stops and starts again within the same process.
@@ -21,15 +21,11 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.app import SecureApi
 from secure_store.api.reference.openapi import Route
 from secure_store.api.service import Availability
-from secure_store.background import start_critical, start_restarting
-from secure_store.config import Config, ConfigError, command_line, parse
+from secure_store.config import Config, ConfigError, parse
 from secure_store.core.data.changes import Genesis, encode_changes
-from secure_store.core.data.cluster_clock import ConservativeClock
 from secure_store.core.data.kv import CorruptDataError
 from secure_store.core.replication import machine
-from secure_store.core.replication.effects import Effects, Standing
-from secure_store.core.replication.pair import PairState
-from secure_store.core.replication.records import Record
+from secure_store.core.replication.effects import Standing
 from secure_store.metrics import Metrics
 from secure_store.node import status
 from secure_store.node.audit_checkpoints import derive_log_id
@@ -37,18 +33,14 @@ from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.lifecycle import lost_files
 from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.lifecycle.startup import Startup, check_files
-from secure_store.node.node import StoreNode
+from secure_store.node.node import RestoredState, StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
-from secure_store.storage.access_digests import AccessDigests
-from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
 from secure_store.storage.data_dir import Identity, is_copy, mark_original, open_data_dir
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.disk_reserve import explaining_full_disk
-from secure_store.storage.integrity import commit_marker
 from secure_store.storage.integrity.rollback import detect_rollback
-from secure_store.storage.integrity.scan import scan_database
 from secure_store.storage.keyring import (
     Keyring,
     make_master_key,
@@ -56,10 +48,9 @@ from secure_store.storage.keyring import (
     read_master_key,
 )
 from secure_store.storage.static_access import DEMO_TOKENS, AccessFiles
-from secure_store.storage.writer.writer import Writer
 from secure_store.transport.inquiries import create_inquiries, inquire_periodically
-from secure_store.transport.link import PEER_PATH, ReplicationLinks
-from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
+from secure_store.transport.link import PEER_PATH
+from secure_store.transport.listener import Listener
 from secure_store.transport.tls import (
     LinkTlsSettings,
     Tls,
@@ -69,14 +60,16 @@ from secure_store.transport.tls import (
 )
 from secure_store.vault import routes as vault
 from secure_store.vendor.nodekit.config.addresses import parse_address
+from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.config.reloading import POLL_INTERVAL_S
 from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.http.tls_listener import MAX_PENDING_HANDSHAKES
 from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.observability.health_log import HealthLog
-from secure_store.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
-from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.peers.clock_file import run_clock
+from secure_store.vendor.nodekit.system import process, remedies
 from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod
+from secure_store.vendor.nodekit.system.tasks import halting, start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -90,45 +83,95 @@ def main(argv: Sequence[str]) -> int:
     def configure_and_run() -> int:
         config = parse(argv)
         logs.configure(config.node_id, config.log_format, config.log_level, service="secure-store")
-        with explaining_full_disk(config.data_dir):
-            return run(config)
+        # The writer threads reacquire the GIL after every statement. At the default switch interval
+        # of 5 ms, a busy event loop would delay each statement by that much.
+        sys.setswitchinterval(0.0005)
+        with (
+            remedies.offering(config.fresh_start),
+            explaining_full_disk(config.data_dir),
+            process.bind(config.addr, "--addr") as listening_socket,
+            ExitStack() as locks,
+            asyncio.Runner(loop_factory=process.loop_factory()) as runner,
+        ):
+            return runner.run(serve(config, listening_socket, locks))
 
     return process.run_main(configure_and_run)
 
 
-def run(config: Config) -> int:
-    """Bind the socket, open the data directory and serve. Return the exit code."""
-    # The writer threads reacquire the GIL after every statement. At the default switch interval of
-    # 5 ms, a busy event loop would delay each statement by that much.
-    sys.setswitchinterval(0.0005)
-    # Check the socket and the configured files before touching the data directory, so that a failed
-    # start leaves nothing behind.
-    listening_socket = process.bind(config.addr, "--addr")
-    with listening_socket:
-        access_files = AccessFiles(config)
-        if config.master_key_file is not None:
-            read_master_key(config.master_key_file)
-        if config.cert.exists() and config.key.exists():
-            Tls(config)  # Raises ConfigError if the files are unusable.
-            load_witness_tls(config)
+async def serve(config: Config, listening_socket: socket.socket, locks: ExitStack) -> int:
+    """Start the node, serve until a signal or a fault, and return the exit code.
+
+    `locks` receives the lock of the data directory, which must outlive the event loop's threads.
+    """
+    # 1. Check the configured files first, so that a failed start leaves nothing behind.
+    access_files = AccessFiles(config)
+    if config.master_key_file is not None:
+        read_master_key(config.master_key_file)
+    if config.cert.exists() and config.key.exists():
+        Tls(config)  # Raises ConfigError if the files are unusable.
+        load_witness_tls(config)
+    with reporting_file_errors(config):
+        check_files(config)
+
+    # 2. Lock the data directory, and load or generate the keys.
+    locks.callback(open_data_dir(config.data_dir, Identity("secure_store", config.node_id)).close)
+    if ensure_certificate(config):
+        log.warning("generated the certificate %s and its key %s", config.cert, config.key)
+    keyring = load_keyring(config)
+    stop = process.create_stop_event()
+    directory, outcome = Directory(config), Outcome()
+    # A repair assembles the node again, usually before the next scrape. The counters must outlive
+    # it, or no alert would report the damaged read that caused it.
+    metrics = Metrics()
+
+    while True:
+        # 3. Inspect the data, wait until the peers' reports permit its use, and set damage aside.
+        startup, outcome = Startup(directory, keyring, outcome.damage), Outcome()
         with reporting_file_errors(config):
-            check_files(config)
-        data_dir = open_data_dir(config.data_dir, Identity("secure_store", config.node_id))
-        try:
-            generated_cert = ensure_certificate(config)
-            keyring = load_keyring(config)
-            with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-                return runner.run(
-                    serve(
-                        config,
-                        listening_socket,
-                        keyring,
-                        access_files,
-                        generated_cert=generated_cert,
-                    )
-                )
-        finally:
-            data_dir.close()
+            if not await startup.run(listening_socket, load_witness_tls(config), stop):
+                break
+
+            # 4. Open the database, and assemble the node.
+            witness_tls = load_witness_tls(config)
+            database = Database(config.data_dir / "store.db", keyring, writable=True)
+            restored = load_state(config, database, keyring, directory.standing())
+            node = StoreNode(
+                directory,
+                database,
+                restored,
+                metrics=metrics,
+                witness_tls=witness_tls,
+                access_files=access_files,
+                outcome=outcome,
+            )
+        install_sighup_handler(stop, partial(reload_files, node))
+
+        # 5. From here on, the lifecycle takes its facts from the node.
+        directory.lifecycle.open(node.directory)
+        await directory.lifecycle.wait_until_recorded()
+
+        # 6. Start the audit log, then replication, and then accept requests.
+        with running_tasks(node, directory, database, witness_tls):
+            node.audit.start()
+            report_startup(node, recover_audit_entries(node, database))
+            node.engine.start(node.writer, node.links, restored.unapplied, restored.effects)
+            node.start_background_tasks()
+            http_server, listener = await listen(node, listening_socket)
+            health_log = HealthLog(node.health.not_ready_reason, node.health.readiness_warnings)
+            await outcome.wait(stop)
+
+            # 7. Stop. After damage or the loss of a file, continue with step 3.
+            health_log.stop()
+            has_stopped = await shut_down(node, http_server, listener)
+        if not (has_stopped and await close_files(node, database, outcome, stop, locks)):
+            break
+        del node, database, restored, http_server, listener, health_log  # Free the caches.
+
+    faults = [*outcome.faults, *filter(None, [outcome.damage])]
+    for fault in faults:
+        log.critical("halted: %s", fault, extra={"event": "halted"})
+    log.info("stopped", extra={"event": "stopped"})
+    return 1 if faults else 0
 
 
 def load_witness_tls(config: Config) -> Tls | None:
@@ -168,13 +211,8 @@ def load_keyring(config: Config) -> Keyring:
 
 def load_state(
     config: Config, database: Database, keyring: Keyring, standing: Standing
-) -> tuple[PairState, Effects, tuple[Record, ...], int]:
-    """Restore the state machine from a database that `Startup` has verified.
-
-    Returns:
-        The state, its startup effects, the records that are not applied yet, and the stored
-        reading of the conservative clock.
-    """
+) -> RestoredState:
+    """Restore the state machine from a database that `Startup` has verified."""
     try:
         database.force_sync()
         database.discard_partial_copy()
@@ -184,7 +222,7 @@ def load_state(
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62) or ()  # No limits.
         # If this start has created the database, `Startup` has not compared it with the audit log.
         if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
-            raise ConfigError(f"{database.path}: {rollback}; see docs/data-directories.md")
+            raise DirectoryError(f"{database.path}: {rollback}; see docs/data-directories.md")
         state, effects = machine.start(
             node_id=config.node_id,
             url=config.url,
@@ -204,53 +242,8 @@ def load_state(
         )
     # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
     except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
-        raise ConfigError(f"{database.path}: {e}") from None
-    return state, effects, recovered, agreed_ms
-
-
-async def serve(
-    config: Config,
-    listening_socket: socket.socket,
-    keyring: Keyring,
-    access_files: AccessFiles,
-    *,
-    generated_cert: bool,
-) -> int:
-    """Serve until a signal or a fault, and repair a damaged database. Return the exit code."""
-    stop = process.create_stop_event()
-    directory, outcome = Directory(config), Outcome()
-    # A repair assembles the node again, usually before the next scrape. The counters must outlive
-    # it, or no alert would report the damaged read that caused it.
-    metrics = Metrics()
-    with ExitStack() as locks:
-        while True:
-            startup = Startup(config, directory, keyring, Tls(config), outcome.damage)
-            outcome = Outcome()
-            with reporting_file_errors(config):
-                if not await startup.run(listening_socket, load_witness_tls(config), stop):
-                    break
-            await run_node(
-                config,
-                listening_socket,
-                keyring,
-                access_files,
-                directory=directory,
-                stop=stop,
-                outcome=outcome,
-                locks=locks,
-                metrics=metrics,
-                generated_cert=generated_cert,
-            )
-            marker, generated_cert = outcome.marker, False
-            if outcome.faults or marker is None:
-                break
-            if stop.is_set() or (outcome.damage and not marker.peer_has_all_writes):
-                break
-    faults = [*outcome.faults, *filter(None, [outcome.damage])]
-    for fault in faults:
-        log.critical("halted: %s", fault, extra={"event": "halted"})
-    log.info("stopped", extra={"event": "stopped"})
-    return 1 if faults else 0
+        raise DirectoryError(f"{database.path}: {e}") from None
+    return RestoredState(state, effects, recovered, agreed_ms)
 
 
 @contextmanager
@@ -264,81 +257,40 @@ def reporting_file_errors(config: Config) -> Iterator[None]:
         raise ConfigError(f"{config.data_dir / 'store.db'}: {e}") from None
 
 
-async def run_node(
-    config: Config,
-    listening_socket: socket.socket,
-    keyring: Keyring,
-    access_files: AccessFiles,
-    *,
-    directory: Directory,
-    stop: asyncio.Event,
-    outcome: Outcome,
-    locks: ExitStack,
-    metrics: Metrics,
-    generated_cert: bool,
-) -> None:
-    """Assemble the node, and serve until `stop` is set or `outcome` reports a failure."""
-    on_fatal = outcome.on_fatal
-    tls, witness_tls = Tls(config), load_witness_tls(config)
-    path = config.data_dir / "store.db"
-    database = Database(path, keyring, writable=True)
-    state, effects, recovered, agreed_ms = load_state(
-        config, database, keyring, directory.standing()
+@contextmanager
+def running_tasks(
+    node: StoreNode, directory: Directory, database: Database, witness_tls: Tls | None
+) -> Iterator[None]:
+    """Run the tasks that watch the node's files and its peer, until the block ends."""
+    config, keyring = node.config, database.keyring
+    inquiries = create_inquiries(
+        directory.lifecycle, node.tls, on_outdated_peer=directory.record_outdated_peer
     )
-    conservative_clock = ConservativeClock(agreed_ms, monotonic_ms())
-    clock = ClusterClock(
-        load_clock_record(config.data_dir),
-        has_data=state.last.seq > 0,
-        not_before_ms=agreed_ms,
-        is_preferred=config.replica is not None,
-    )
-    lifecycle = directory.lifecycle
-    inquiries = create_inquiries(lifecycle, tls, on_outdated_peer=directory.record_outdated_peer)
-    node = StoreNode(
-        config,
-        state,
-        database,
-        tls,
-        directory=directory,
-        clock=clock,
-        metrics=metrics,
-        witness_tls=witness_tls,
-        access_files=access_files,
-        on_fatal=on_fatal,
-        request_repair=outcome.request_repair,
-        request_rescue=outcome.request_rescue,
-    )
-    audit, engine = node.audit, node.engine
-    with reporting_file_errors(config):
-        # A witness can elect this node within seconds, so the background scan would be too late.
-        # A primary that is continuing alone is not elected, and clients are waiting for its start.
-        is_electable = state.desired.witness_id and (state.desired.in_step or not state.is_primary)
-        if is_electable and (damage := scan_database(path, keyring)):
-            node.disk.report_damage(damage)
-        writer = Writer(
-            database,
-            on_durable=engine.on_durable,
-            on_failed=on_fatal,
-            on_damaged=outcome.request_repair,
-            on_quarantine=engine.on_quarantine,
-            quarantine_dir=config.data_dir,
-            now_ms=lambda: conservative_clock.latest_ms,
-        )
-    node.disk.files.add_unlocked(config.data_dir / commit_marker.FILE_NAME)
-    links = ReplicationLinks(
-        tls,
-        engine.link_monitor,
-        on_up=engine.on_up,
-        on_down=engine.on_down,
-        on_frame=engine.on_frame,
-        is_full=node.writes.is_full_replica,
-        is_slow=node.disk.rejects_links,
-        clock=clock,
-        access_digests=AccessDigests(access_files).current,
-        lifecycle=lifecycle,
-        suspension=lambda: state.standing.suspension,
-        on_outdated_peer=directory.record_outdated_peer,
-    )
+    tasks = [
+        # A node that cannot reload these files would keep accepting a removed token.
+        halting("reloading the tokens and policies", node.on_fatal).spawn(poll_access_files(node)),
+        start_restarting("certificates", partial(reload_certificates, node.tls)),
+        start_restarting("origin", node.disk.mark_original_when_verified),
+        start_restarting("keys", partial(lost_files.watch_keys, config, keyring, node.disk.files)),
+        halting("contacting the peer", node.on_fatal).spawn(
+            inquire_periodically(inquiries, node.directory.inquiry_urls)
+        ),
+        start_restarting("clock", partial(run_clock, node.clock, config.data_dir)),
+        start_restarting("disk scan", partial(node.disk.scan_forever, keyring, database.row_index)),
+    ]
+    if witness_tls is not None and node.engine.witness_link is not None:
+        reload = partial(reload_certificates, witness_tls, node.engine.witness_link.reconnect)
+        tasks.append(start_restarting("witness certificates", reload))
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[HttpServer, Listener]:
+    """Start to accept clients and the peer."""
+    config, links = node.config, node.links
     peer_route = Route(
         "GET",
         PEER_PATH,
@@ -355,85 +307,71 @@ async def run_node(
     demo_route = demo_tokens_route(DEMO_TOKENS if config.demo_tokens else {})
     http_server.serve(SecureApi(node, config, [peer_route, demo_route, *vault.ROUTES]))
     listener = Listener(
-        lambda: tls.server,
+        lambda: node.tls.server,
         links.on_handshake_failed,
         min(MAX_PENDING_HANDSHAKES, max_descriptors // 5),
     )
+    await http_server.listen(listening_socket, None, listener.accept)
+    process.tune_garbage_collector()
+    log.info("listening on https://%s", config.addr, extra={"event": "listening"})
+    return http_server, listener
 
-    def reload_files() -> None:
-        log.info("SIGHUP: checking the audit files, certificates, tokens and policies")
-        node.reload_access_files(settle=False)
-        audit.check_files()
 
-    install_sighup_handler(stop, reload_files)
-    await lifecycle.start(lambda: state.visible_seq, lambda: bool(node.disk.files.find_lost()))
-    tasks = [
-        # A node that cannot reload these files would keep accepting a removed token.
-        start_critical("tokens and policies files", partial(poll_access_files, node), on_fatal),
-        start_restarting("certificates", partial(reload_certificates, tls)),
-        start_restarting("origin", node.disk.mark_original_when_verified),
-        start_restarting("keys", partial(lost_files.watch_keys, config, keyring, node.disk.files)),
-        start_critical(
-            "inquiries", partial(inquire_periodically, inquiries, directory.inquiry_urls), on_fatal
-        ),
-        start_restarting("clock", partial(run_clock, clock, config.data_dir)),
-        start_restarting("disk scan", partial(node.disk.scan_forever, keyring, database.row_index)),
-    ]
-    if witness_tls is not None and engine.witness_link is not None:
-        reload = partial(reload_certificates, witness_tls, engine.witness_link.reconnect)
-        tasks.append(start_restarting("witness certificates", reload))
+async def shut_down(node: StoreNode, http_server: HttpServer, listener: Listener) -> bool:
+    """Hand over, finish the requests in flight and stop the node. Return False after a timeout."""
+    log.info("stopping", extra={"event": "stopping"})
+    listener.close()
     try:
-        audit.start()
-        recovered_entries = recover_audit_entries(node, database, state.visible_seq)
-        report_startup(
-            config, node, audit, generated_cert=generated_cert, recovered_entries=recovered_entries
-        )
-        engine.start(writer, links, recovered, effects)
-        directory.attach(engine)
-        node.start_background_tasks(conservative_clock)
-        await http_server.listen(listening_socket, None, listener.accept)
-        process.tune_garbage_collector()
-        log.info("listening on https://%s", config.addr, extra={"event": "listening"})
-        health_log = HealthLog(node.health.not_ready_reason, node.health.readiness_warnings)
-        await outcome.wait(stop)
-        health_log.stop()
-        log.info("stopping", extra={"event": "stopping"})
-        listener.close()
         async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
             await node.hand_over()
             for stream_hub in (node.events, node.watches):
                 stream_hub.close()
-            await links.stop()
+            await node.links.stop()
             await http_server.stop(DRAIN_TIMEOUT_S)  # Let requests in flight finish and be audited.
-            await directory.detach()
+            await node.directory.close()
             await node.stop()
-        node.close()
-        marker = writer.marker_file.marker
-        # The files may have been lost since the last tick.
-        if node.disk.files.has_moved():
-            outcome.faults.append(
-                f"{config.data_dir} was moved or unmounted. It has every write: put it back, and "
-                "start the node again"
-            )
-        if not outcome.faults and (outcome.has_lost_files or node.disk.files.find_lost()):
-            for task in tasks:
-                task.cancel()
-            outcome.damage = await lost_files.restore_directory(
-                config, database, marker, lifecycle.record, stop=stop, locks=locks
-            )
-            if not state.is_unverified_copy:
-                mark_original(config.data_dir)
-        elif not outcome.faults:
-            with reporting_file_errors(config):
-                lost_files.restore_keys(config, keyring)
-        node.disk.files.close()
-        database.close()
-        outcome.marker = marker
     except TimeoutError:
         log.warning("shutdown timed out; abandoning the requests in flight")
-    finally:
-        for task in tasks:
-            task.cancel()
+        return False
+    node.close()
+    return True
+
+
+async def close_files(
+    node: StoreNode, database: Database, outcome: Outcome, stop: asyncio.Event, locks: ExitStack
+) -> bool:
+    """Restore any lost file of a stopped node, and close the database.
+
+    Returns:
+        Whether the node starts again in this process.
+    """
+    config, marker = node.config, node.writer.marker_file.marker
+    # The files may have been lost since the last tick.
+    if node.disk.files.has_moved():
+        outcome.faults.append(
+            f"{config.data_dir} was moved or unmounted. It has every write: put it back, and "
+            "start the node again"
+        )
+    if not outcome.faults and (outcome.has_lost_files or node.disk.files.find_lost()):
+        outcome.damage = await lost_files.restore_directory(
+            config, database, marker, node.directory.lifecycle.record, stop=stop, locks=locks
+        )
+        if not node.engine.state.is_unverified_copy:
+            mark_original(config.data_dir)
+    elif not outcome.faults:
+        with reporting_file_errors(config):
+            lost_files.restore_keys(config, database.keyring)
+    node.disk.files.close()
+    database.close()
+    is_repairable = not outcome.damage or marker.peer_has_all_writes
+    return is_repairable and not (outcome.faults or stop.is_set())
+
+
+def reload_files(node: StoreNode) -> None:
+    """Handle SIGHUP."""
+    log.info("SIGHUP: checking the audit files, certificates, tokens and policies")
+    node.reload_access_files(settle=False)
+    node.audit.check_files()
 
 
 async def poll_access_files(node: StoreNode) -> None:
@@ -443,27 +381,19 @@ async def poll_access_files(node: StoreNode) -> None:
         node.reload_access_files(settle=True)
 
 
-def recover_audit_entries(node: StoreNode, database: Database, visible_seq: int) -> int:
+def recover_audit_entries(node: StoreNode, database: Database) -> int:
     """Write the audit entries that a crash has lost, and return their number."""
     # Every record up to the watermark already has a durable audit entry.
     watermark = database.load_watermark()
     first_seq, _, _ = database.log_size()
     after_seq = max(watermark.record, first_seq - 1)
     records = database.read_log(after_seq, 1 << 62, 1 << 62) or ()
-    return node.outbox.recover(watermark, records, visible_seq)
+    return node.outbox.recover(watermark, records, node.engine.state.visible_seq)
 
 
-def report_startup(
-    config: Config,
-    node: StoreNode,
-    audit: AuditLog,
-    *,
-    generated_cert: bool,
-    recovered_entries: int,
-) -> None:
+def report_startup(node: StoreNode, recovered_entries: int) -> None:
     """Log startup warnings, and record the start in the audit log."""
-    if generated_cert:
-        log.warning("generated the certificate %s and its key %s", config.cert, config.key)
+    config, audit = node.config, node.audit
     for path in dict.fromkeys((config.cert, *config.peer_certs, *config.witness_certs)):
         for problem in certificate_problems(path):
             log.warning("%s", problem)
@@ -478,7 +408,7 @@ def report_startup(
             "%s. If that node is lost, run %s",
             config.data_dir,
             node.routing.peer_id,
-            command_line("promote --force"),
+            config.online_command("promote", "--force"),
         )
     if status.lacks_replica_flag(node.engine.state, config):
         log.warning("%s", status.MISSING_REPLICA_FLAG)
@@ -497,7 +427,8 @@ def report_startup(
         node.on_audit_lost(audit.loss_description)
     if audit.has_broken_chain:
         log.error(
-            "the last audit entry does not match its MAC: run %s", command_line("audit verify")
+            "the last audit entry does not match its MAC: run %s",
+            config.offline_command("audit", "verify"),
         )
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:

@@ -341,8 +341,8 @@ class Health(Protocol):
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node cannot serve requests, or None."""
 
-    def rejects_links(self) -> bool:
-        """Return whether this is a replica that stays disconnected because of its own disk."""
+    def explain_missing_primary(self) -> str:
+        """Return why this node does not follow a primary, and what to do."""
 
     def readiness_warnings(self) -> list[str]:
         """Return the problems that do not stop the node from serving requests."""

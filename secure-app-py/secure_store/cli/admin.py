@@ -1,4 +1,4 @@
-"""The admin commands, which `main.py` and `secure-store` both offer."""
+"""The admin commands, which are imported only when they are used."""
 
 from __future__ import annotations
 
@@ -42,24 +42,32 @@ class LazyCommand(click.Command):
 
 COMMANDS = (
     LazyCommand(
-        "approle", "approles:approle_group", "Manage AppRoles, with which machines log in."
+        "approle", "access.approles:approle_group", "Manage AppRoles, with which machines log in."
     ),
-    LazyCommand("audit", "audit:audit_group", "Verify or archive an audit log."),
-    LazyCommand("backup", "backup:backup_command", "Create or verify a backup."),
-    LazyCommand("cert", "keys:cert_command", "Generate a self-signed certificate and its key."),
-    LazyCommand("doctor", "doctor:doctor_command", "Check a node's stored data and configuration."),
-    LazyCommand("init", "init:init_command", "Prepare the files for a new pair."),
-    LazyCommand("key", "keys:key_group", "Generate a master key, or rotate keys."),
+    LazyCommand("audit", "maintenance.audit:audit_group", "Verify or archive an audit log."),
+    LazyCommand("backup", "maintenance.backup:backup_command", "Create or verify a backup."),
     LazyCommand(
-        "login", "approles:login_command", "Log in with an AppRole, and print the new token."
+        "cert", "maintenance.keys:cert_command", "Generate a self-signed certificate and its key."
     ),
-    LazyCommand("policy", "policies:policy_group", "Show, change and test policies."),
-    LazyCommand("promote", "promote:promote_command", "Make a replica the primary."),
+    LazyCommand(
+        "doctor",
+        "maintenance.doctor:doctor_command",
+        "Check a node's stored data and configuration.",
+    ),
+    LazyCommand("init", "cluster.init:init_command", "Prepare the files for a new pair."),
+    LazyCommand("key", "maintenance.keys:key_group", "Generate a master key, or rotate keys."),
+    LazyCommand(
+        "login", "access.approles:login_command", "Log in with an AppRole, and print the new token."
+    ),
+    LazyCommand("policy", "access.policies:policy_group", "Show, change and test policies."),
+    LazyCommand("promote", "cluster.promote:promote_command", "Make a replica the primary."),
     LazyCommand(
         "quarantine",
-        "quarantine:quarantine_command",
+        "maintenance.quarantine:quarantine_command",
         "Show the writes that were lost in a forced promotion.",
     ),
-    LazyCommand("restore", "backup:restore_command", "Restore a data directory from a backup."),
-    LazyCommand("token", "tokens:token_group", "Create, list, renew and revoke tokens."),
+    LazyCommand(
+        "restore", "maintenance.backup:restore_command", "Restore a data directory from a backup."
+    ),
+    LazyCommand("token", "access.tokens:token_group", "Create, list, renew and revoke tokens."),
 )

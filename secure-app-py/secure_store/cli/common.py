@@ -13,12 +13,12 @@ from typing import TypeVar
 import click
 
 from secure_store.cli.parsing import option_group
+from secure_store.config import TOKEN_VARIABLE as TOKEN_VARIABLE
 from secure_store.config import ConfigError, valid_name
 from secure_store.storage.keyring import Keyring, open_keyring
 
 T = TypeVar("T")
 
-TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable, not a token
 SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the variable
 
 
@@ -63,6 +63,10 @@ class NodeOptions:
     def resolve_master_key(self) -> Path:
         """Return `--master_key_file`, or the default path inside the data directory."""
         return expand_path(self.master_key_file or self.resolve_data_dir() / "master.key")
+
+    def key_flags(self) -> tuple[str, ...]:
+        """Return the flag with which another command finds the same master key."""
+        return ("--master_key_file", self.master_key_file) if self.master_key_file else ()
 
     def open(self) -> tuple[Path, Keyring]:
         """Return the data directory and its keyring, without modifying any file."""

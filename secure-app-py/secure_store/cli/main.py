@@ -6,12 +6,13 @@ import sys
 
 import click
 
-from secure_store.cli import admin, remote, script
+from secure_store.cli import admin, remote
 from secure_store.cli.cluster import members, quorums
 from secure_store.cli.data import run, secrets, transfer
 from secure_store.cli.program import client_options, exit_on_error, main, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.vendor.nodekit.cli import commands
+from secure_store.vendor.nodekit.system import process
 
 __all__ = ["main"]
 
@@ -51,4 +52,7 @@ def status(safe_to_stop: str | None, as_json: bool, connection: ConnectionOption
 @click.pass_context
 def witness(context: click.Context) -> None:
     """Run a witness. It is a server, so it parses its own flags, as `serve` does."""
-    sys.exit(script.run_witness(context.find_root().command_path, context.args))
+    from secure_store.witness import server  # No other command pays for the server's imports.
+
+    process.program = f"{context.find_root().command_path} witness"
+    sys.exit(server.main(context.args))

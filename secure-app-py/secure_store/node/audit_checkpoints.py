@@ -13,13 +13,13 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from secure_store.background import start_restarting
 from secure_store.config import Config, ConfigError, valid_name
 from secure_store.core.audit import Checkpoint
 from secure_store.storage.audit.anchors import AnchorError, AnchorFile
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.transport.link import AuditCheckpoint
+from secure_store.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 

@@ -21,10 +21,10 @@ import msgspec
 
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import AuditAccess, Authorizer, Health, KeyReader
-from secure_store.background import start_restarting
 from secure_store.core.data.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
 from secure_store.core.data.internal_keys import INTERNAL_PREFIX
 from secure_store.transport.peer_proxy import PeerProxy
+from secure_store.vendor.nodekit.system.tasks import start_restarting
 
 PUSH_INTERVAL_S = 0.5
 PUSHES_PER_STATE = 2

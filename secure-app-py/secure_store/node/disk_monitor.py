@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 
-from secure_store.config import Config, ConfigError, command_line
+from secure_store.config import Config, ConfigError
 from secure_store.core.replication.effects import DiskCondition
 from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW, Mode, Role
 from secure_store.core.replication.pair import Phase
 from secure_store.node.engine import TICK_INTERVAL_S, Engine
 from secure_store.node.lifecycle.proof import find_peer, read_facts
+from secure_store.node.outcome import Outcome
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.data_dir import mark_original
@@ -66,16 +67,15 @@ class DiskMonitor:
         lifecycle: Lifecycle,
         writes: WriteGate,
         audit: AuditLog,
-        request_repair: Callable[[str], None],
-        request_rescue: Callable[[], None],
+        outcome: Outcome,
     ) -> None:
+        self._config = config
         self._path = config.data_dir / "store.db"
         self._engine = engine
         self._lifecycle = lifecycle
         self._writes = writes
         self._audit = audit
-        self._request_repair = request_repair
-        self._request_rescue = request_rescue
+        self._outcome = outcome
         self.files = OpenFiles(config.data_dir)
         self._lost_at_ms: int | None = None  # When one of those files was found to be lost.
         self._is_data_verified = asyncio.Event()  # Clear while the node may be an outdated copy.
@@ -116,7 +116,7 @@ class DiskMonitor:
         # Until a primary has shown that it has all of this node's records, the damaged copy is
         # better than none.
         if self.damage and self._follows_intact_primary():
-            self._request_repair(self.damage)
+            self._outcome.request_repair(self.damage)
         return DiskCondition(
             self._fault(),
             self._latency.peak_ms,
@@ -143,7 +143,7 @@ class DiskMonitor:
         session = self._engine.state.session
         is_live = session is not None and session.phase is Phase.LIVE
         if not is_live or now_ms >= self._lost_at_ms + RESCUE_DELAY_MS:
-            self._request_rescue()
+            self._outcome.request_rescue()
 
     def _measure_syncs(self, now_ms: int) -> None:
         timer = self._engine.writer.timer
@@ -216,7 +216,7 @@ class DiskMonitor:
         peer_id = self._engine.state.desired.peer_id
         if peer_id:
             return f"This node repairs itself as soon as {peer_id} is connected and has every write"
-        return f"Run {command_line('doctor')}, and see docs/data-directories.md"
+        return f"Run {self._config.doctor_command()}, and see docs/data-directories.md"
 
     async def scan_forever(self, keyring: Keyring, row_index: RowIndex | None) -> None:
         """Verify all stored rows slowly and repeatedly, until canceled."""

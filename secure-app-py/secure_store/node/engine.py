@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from secure_store import explain
-from secure_store.background import Work, start_critical
 from secure_store.core.data import plan
 from secure_store.core.data.changes import Change, decode_changes, encode_changes
 from secure_store.core.data.kv import CorruptDataError
@@ -44,7 +43,6 @@ from secure_store.core.replication.effects import (
     Shutdown,
     SnapshotSent,
     Tick,
-    VerdictReceived,
     WritesArrived,
     WritesPlanned,
 )
@@ -59,7 +57,6 @@ from secure_store.core.replication.messages import (
 from secure_store.core.replication.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.replication.records import Position, Record
 from secure_store.core.replication.safety import SafetyMonitor
-from secure_store.core.replication.witness import Verdict
 from secure_store.metrics import Metrics
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
@@ -77,6 +74,7 @@ from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
+from secure_store.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)
 
@@ -128,6 +126,9 @@ class EngineOwner(Protocol):
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
 
+    def on_state_change(self) -> None:
+        """Handle a change of the stored state, the link's phase or the verification of a copy."""
+
     def on_tick(self, now_ms: int) -> None:
         """Handle a timer tick, after the state machine has."""
 
@@ -136,13 +137,14 @@ class EngineOwner(Protocol):
 
 
 class Engine:
-    """The driver of the state machine. Call `start` before any other method.
+    """The driver of the state machine. Call `start` before any method other than `feed`.
 
     Args:
         state: The initial state.
         node: The owner to notify.
         view: The view that the engine keeps up to date.
         open_reader: Opens a read-only database connection.
+        witness_link: The link to the witness, if the node has one.
         replica_flag: The value of `--replica`.
         slow_motion: Whether to delay incoming messages, for `--classroom`.
     """
@@ -150,7 +152,6 @@ class Engine:
     writer: Writer
     links: ReplicationLinks
     _safety_monitor: SafetyMonitor
-    witness_link: WitnessLink | None = None  # Set it before `start` if the node has a witness.
 
     def __init__(
         self,
@@ -159,11 +160,13 @@ class Engine:
         view: StoreView,
         open_reader: Callable[[], Database],
         *,
+        witness_link: WitnessLink | None = None,
         replica_flag: str | None = None,
         slow_motion: bool = False,
     ) -> None:
         self.state = state
         self.view = view
+        self.witness_link = witness_link
         self.link_monitor = LinkMonitor(node.report_event)
         self._node = node
         self._reader = open_reader()
@@ -173,7 +176,7 @@ class Engine:
         self._events: deque[Event] = deque()
         self._new_requests: list[int] = []
         self._request_count = 0  # The number of HTTP requests before the latest commit.
-        self._is_stepping = False
+        self._is_stepping = True  # While this is true, as it is until `start`, events only queue.
         # True after a violated invariant, or if damaged data has interrupted a step. The state
         # machine then receives no further event.
         self._is_halted = False
@@ -186,16 +189,13 @@ class Engine:
         self._planned: deque[tuple[int, tuple[Change, ...]]] = deque()
         self._head_seq = 0  # The last record in the head view.
         self._decided = self._reader.applied()  # The last record that reads have seen.
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = halting("replication", node.on_fatal)
         self._snapshot_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._batching = BatchScheduler(
             self._loop, lambda: len(self._new_requests), self._submit_arrivals
         )
         self.last_checkpoint_s = 0.0
-        # Called after the stored state, the link's phase or the verification of a copy has changed.
-        self.on_state_change: Callable[[], None] = lambda: None
-        self.on_log_replaced: Callable[[], None] = lambda: None  # Called after a snapshot.
 
     def start(
         self, writer: Writer, links: ReplicationLinks, recovered: Iterable[Record], effects: Effects
@@ -214,11 +214,10 @@ class Engine:
             self.link_monitor.set_reason(
                 f"nothing is heard of the primary {self.state.desired.peer_url}"
             )
-        self._is_stepping = True
         self._run_effects(effects)
         self._is_stepping = False
         self._drain()
-        self._spawn("replication timers", self._tick_loop)
+        self._tasks.spawn(self._tick_loop())
 
     # Client requests
 
@@ -260,9 +259,7 @@ class Engine:
         """Cancel background tasks, and stop the writer after it has written everything."""
         if self._slow_motion is not None:
             self._slow_motion.stop()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         if self.witness_link is not None:
             await self.witness_link.stop()
         await self.writer.stop()
@@ -301,10 +298,6 @@ class Engine:
     def on_down(self, link: int) -> None:
         """Handle a closed link."""
         self.feed(LinkDown(link, monotonic_ms()))
-
-    def on_verdict(self, verdict: Verdict) -> None:
-        """Handle a response from the witness."""
-        self.feed(VerdictReceived(verdict, monotonic_ms()))
 
     def on_durable(self, number: int, applied_seq: int) -> None:
         """Handle a commit. `number` is 0 if the commit only applied decided records."""
@@ -377,7 +370,7 @@ class Engine:
             self._link_state = link_state
             self._update_dial_target()
             self._update_commit_marker(phase)
-            self.on_state_change()
+            self._node.on_state_change()
 
     def _halt(self) -> None:
         self._is_halted = True
@@ -419,7 +412,7 @@ class Engine:
             position = self._read_unless_damaged(partial(self._reader.position, look_up.seq))
             self._events.append(LookedUp(look_up.link, look_up.seq, position, monotonic_ms()))
         for request in effects.snapshot:
-            self._spawn("snapshot transfer", partial(self._send_snapshot, request))
+            self._tasks.spawn(self._send_snapshot(request))
         if effects.reset:
             self._reset()
         audit_seqs = self._make_visible(effects.visible) if effects.visible is not None else {}
@@ -522,7 +515,6 @@ class Engine:
         """Rebuild the view after a snapshot has replaced the tables."""
         self.view.reset()
         self._node.on_reset(self.state.visible_seq)
-        self.on_log_replaced()
         self._head_seq = self.state.visible_seq
         for record, changes in self._undecided:
             self._apply_to_head(record, changes)
@@ -553,14 +545,9 @@ class Engine:
 
     # Dialing and snapshots
 
-    @property
-    def peer_url(self) -> str:
-        """The URL of the other node, or "" if this node has none."""
-        return self._replica_flag or self.state.desired.peer_url
-
     def _update_dial_target(self) -> None:
         """Dial the other node if the state machine needs a link, and stop dialing otherwise."""
-        target = self.peer_url
+        target = self._replica_flag or self.state.desired.peer_url
         self.links.dial(target if target and self.state.needs_link else None)
 
     async def _send_snapshot(self, request: SendSnapshot) -> None:
@@ -598,11 +585,6 @@ class Engine:
         finally:
             database.close()
         self.feed(SnapshotSent(request.link, position, monotonic_ms()))
-
-    def _spawn(self, name: str, work: Work) -> None:
-        task = start_critical(name, work, self._node.on_fatal)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 def _begin_snapshot(database: Database) -> Position:

@@ -14,7 +14,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from secure_store.background import ReportError, start_restarting
 from secure_store.core.data.changes import AuditInfo
 from secure_store.core.data.kv import CorruptDataError
 from secure_store.core.data.plan import (
@@ -30,6 +29,7 @@ from secure_store.metrics import Metrics
 from secure_store.node import unused_chunks
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.storage.view import StoreView
+from secure_store.vendor.nodekit.system.tasks import ReportError, start_restarting
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
 from secure_store.node.failover_monitor import FailoverMonitor
 from secure_store.node.key_rotation import KeyRotation
-from secure_store.node.lifecycle.directory import Directory
+from secure_store.node.lifecycle.directory import OpenDirectory
 from secure_store.node.master_key_monitor import MasterKeyMonitor
 from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
@@ -43,7 +43,7 @@ class Health:
         routing: Routing,
         writes: WriteGate,
         disk: DiskMonitor,
-        directory: Directory,
+        directory: OpenDirectory,
         rotation: KeyRotation,
         keyring: Keyring,
         audit: AuditLog,
@@ -111,6 +111,18 @@ class Health:
         """Return whether this is a replica that stays disconnected because of its own disk."""
         return self._writes.is_full_replica() or self._disk.rejects_links()
 
+    def explain_missing_primary(self) -> str:
+        """Return why this node does not follow a primary, and what to do."""
+        if self.rejects_links():
+            return (
+                "This replica stays disconnected until its own disk recovers. Send the request to "
+                "the primary."
+            )
+        return self._directory.not_ready_reason() or (
+            "This node cannot reach the primary. Start the primary, or promote the replica if the "
+            "primary is lost."
+        )
+
     def readiness_warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports although the node is ready."""
         witness_link, monitor = self._engine.witness_link, self._failover_monitor
@@ -120,6 +132,7 @@ class Health:
                 self._engine.state, self._config, monotonic_ms(), rejects_links=self.rejects_links()
             ),
             *(monitor.readiness_warnings(monotonic_ms()) if monitor is not None else ()),
+            *self._directory.readiness_warnings(),
             *self._master_key_monitor.readiness_warnings(),
             *self._role_monitor.readiness_warnings(),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),

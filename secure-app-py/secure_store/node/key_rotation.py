@@ -8,7 +8,7 @@ from collections.abc import Callable
 from secure_store.api.service import (
     RotationRejectedError,
 )
-from secure_store.config import Config, ConfigError, command_line
+from secure_store.config import Config, ConfigError
 from secure_store.node.engine import Engine
 from secure_store.storage.keyring import Keyring, replace_master
 from secure_store.storage.writer.reencryption import ReencryptionJob
@@ -49,7 +49,7 @@ class KeyRotation:
         if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
             log_limit(f"refused a rotation, because {MAX_DATA_KEYS} data keys are still in use")
             raise RotationRejectedError(
-                f"{MAX_DATA_KEYS} data keys are still in use: run {command_line('doctor')}"
+                f"{MAX_DATA_KEYS} data keys are still in use: run {self._config.doctor_command()}"
             )
         if self._rotation_task is not None and not self._rotation_task.done():
             raise RotationRejectedError("another rotation is in progress")
@@ -89,6 +89,8 @@ class KeyRotation:
     def _on_reencrypted(self, job: ReencryptionJob, reason_to_keep: str) -> None:
         if job.target == self._keyring.active_key:
             self.is_reencrypting = False
+        if job.corrupt_rows:
+            reason_to_keep += f": run {self._config.doctor_command()}"
         # Released audit text. "Resealed" means re-encrypted.
         details = f"{job.reencrypted_rows} rows came under data key {job.target}"
         self._report_event(

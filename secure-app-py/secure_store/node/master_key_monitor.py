@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from pathlib import Path
 
-from secure_store.config import ConfigError
+from secure_store.config import Config, ConfigError
 from secure_store.storage.keyring import Keyring
 
 log = logging.getLogger(__name__)
@@ -21,8 +20,9 @@ WARNING = (
 class MasterKeyMonitor:
     """The reporter of a master key file that is missing, unusable or replaced."""
 
-    def __init__(self, path: Path, keyring: Keyring) -> None:
-        self._path = path
+    def __init__(self, config: Config, keyring: Keyring) -> None:
+        self._path = path = config.master_key_path
+        self._remedy = config.online_command("key", "rotate", "--master")
         self._keyring = keyring
         self._is_regular_file = path.is_file()  # A pipe can be read only once.
         self._problem = ""  # The result of the last check, or "" if that check passed.
@@ -36,7 +36,7 @@ class MasterKeyMonitor:
         while self._is_regular_file:
             await asyncio.sleep(CHECK_INTERVAL_S)
             try:
-                await asyncio.to_thread(self._keyring.check_master_file, self._path)
+                await asyncio.to_thread(self._keyring.check_master_file, self._path, self._remedy)
             except (ConfigError, OSError) as error:
                 if str(error) != self._problem:
                     log.warning("the next start would fail: %s", error)

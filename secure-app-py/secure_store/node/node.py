@@ -10,6 +10,7 @@ import logging
 import operator
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from secure_store import explain
 from secure_store.api.events import EventHub
@@ -19,8 +20,6 @@ from secure_store.api.service import (
     Availability,
     PromotionRejectedError,
 )
-from secure_store.background import start_restarting
-from secure_store.config import Config
 from secure_store.core.access.limiter import AuthFailureLimiter
 from secure_store.core.data.changes import (
     Change,
@@ -31,9 +30,15 @@ from secure_store.core.data.changes import (
 )
 from secure_store.core.data.cluster_clock import ConservativeClock
 from secure_store.core.data.internal_keys import REMOVED_TOKENS_KEY
-from secure_store.core.replication.effects import DiskCondition, PromotionResult
+from secure_store.core.replication.effects import (
+    DiskCondition,
+    Effects,
+    PromotionResult,
+    VerdictReceived,
+)
 from secure_store.core.replication.pair import PairState
-from secure_store.core.replication.records import Position
+from secure_store.core.replication.records import Position, Record
+from secure_store.core.replication.witness import Verdict
 from secure_store.metrics import Metrics
 from secure_store.node.access_file_audit import AccessFileAudit
 from secure_store.node.audit_access import AuditAccess
@@ -48,22 +53,30 @@ from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.key_rotation import KeyRotation
-from secure_store.node.lifecycle.directory import Directory
+from secure_store.node.lifecycle.directory import Directory, OpenDirectory
 from secure_store.node.master_key_monitor import MasterKeyMonitor
+from secure_store.node.outcome import Outcome
 from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
 from secure_store.node.static_roles import StaticRoles
 from secure_store.node.write_gate import WriteGate
+from secure_store.storage.access_digests import AccessDigests
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.database.database import Database
+from secure_store.storage.integrity import commit_marker
+from secure_store.storage.integrity.scan import scan_database
 from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView
+from secure_store.storage.writer.writer import Writer
 from secure_store.transport.forwarder import Forwarder
+from secure_store.transport.link import ReplicationLinks
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.observability.explain import Explainer
+from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
+from secure_store.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -84,31 +97,43 @@ def _affects_access(change: Change) -> bool:
     return isinstance(change, _ACCESS_CHANGES)
 
 
+class RestoredState(NamedTuple):
+    """The state machine as it was loaded from the database."""
+
+    state: PairState
+    effects: Effects  # The startup effects.
+    unapplied: tuple[Record, ...]  # The records that are in the log, but not in the tables yet.
+    agreed_ms: int  # The stored reading of the conservative clock.
+
+
 class StoreNode:
     """One node of the store. It implements `api.service.Service` and `engine.EngineOwner`."""
 
     def __init__(
         self,
-        config: Config,
-        state: PairState,
-        database: Database,
-        tls: Tls,
-        *,
         directory: Directory,
-        clock: ClusterClock,
+        database: Database,
+        restored: RestoredState,
+        *,
         metrics: Metrics,
         witness_tls: Tls | None,
         access_files: AccessFiles,
-        on_fatal: Callable[[str], None],
-        request_repair: Callable[[str], None],
-        request_rescue: Callable[[], None],
+        outcome: Outcome,
     ) -> None:
-        keyring = database.keyring
+        config, state, keyring = directory.config, restored.state, database.keyring
         open_reader = partial(Database, database.path, keyring)
+        self.config = config
         self.node_id = config.node_id
-        self.clock = clock
-        self.on_fatal = on_fatal
-        self.request_repair = request_repair
+        self.tls = tls = Tls(config)
+        self._conservative_clock = ConservativeClock(restored.agreed_ms, monotonic_ms())
+        self.clock = clock = ClusterClock(
+            load_clock_record(config.data_dir),
+            has_data=state.last.seq > 0,
+            not_before_ms=restored.agreed_ms,
+            is_preferred=config.replica is not None,
+        )
+        self.on_fatal: Callable[[str], None] = outcome.on_fatal
+        self.request_repair: Callable[[str], None] = outcome.request_repair
         self.metrics = metrics
         self.events = EventHub()
         self.watches = WatchHub()
@@ -140,18 +165,20 @@ class StoreNode:
         self._file_audit = AccessFileAudit(config.node_id, access_files, audit, keyring)
         self.outbox = AuditOutbox(config.node_id, audit)
 
+        witness_link = None
+        if config.witness is not None and witness_tls is not None:
+            witness_link = WitnessLink(
+                config.witness, witness_tls, directory.lifecycle, self._on_verdict
+            )
         self.engine = engine = Engine(
             state,
             self,
             view,
             open_reader,
+            witness_link=witness_link,
             replica_flag=config.replica,
             slow_motion=config.classroom,
         )
-        if config.witness is not None and witness_tls is not None:
-            engine.witness_link = WitnessLink(
-                config.witness, witness_tls, directory.lifecycle, engine.on_verdict
-            )
         self.routing = Routing(config, state, tls)
         self.forwarder = Forwarder(tls, self.routing.connected_primary_url)
         self.peer_proxy = PeerProxy(tls, self.routing.peer_url)
@@ -162,19 +189,18 @@ class StoreNode:
         )
         self.reader = KeyReader(state, view, clock, self.authorizer)
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
-        self.disk = DiskMonitor(
-            config, engine, directory.lifecycle, self.writes, audit, request_repair, request_rescue
-        )
+        self.disk = DiskMonitor(config, engine, directory.lifecycle, self.writes, audit, outcome)
+        self.directory = OpenDirectory(directory, engine, self.disk.files)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
-        self.role_monitor = RoleMonitor(self, access_files)
-        self._master_key_monitor = MasterKeyMonitor(config.master_key_path, keyring)
+        self.role_monitor = RoleMonitor(config, self, access_files)
+        self._master_key_monitor = MasterKeyMonitor(config, keyring)
         self.health = Health(
             config,
             engine,
             routing=self.routing,
             writes=self.writes,
             disk=self.disk,
-            directory=directory,
+            directory=self.directory,
             rotation=self.rotation,
             keyring=keyring,
             audit=audit,
@@ -198,7 +224,37 @@ class StoreNode:
             peer_proxy=self.peer_proxy,
         )
 
-    def start_background_tasks(self, conservative_clock: ConservativeClock) -> None:
+        # A witness can elect this node within seconds, so the background scan would be too late.
+        # A primary that is continuing alone is not elected, and clients are waiting for its start.
+        is_electable = state.desired.witness_id and (state.desired.in_step or not state.is_primary)
+        if is_electable and (damage := scan_database(database.path, keyring)):
+            self.disk.report_damage(damage)
+        self.writer = Writer(
+            database,
+            on_durable=engine.on_durable,
+            on_failed=outcome.on_fatal,
+            on_damaged=outcome.request_repair,
+            on_quarantine=engine.on_quarantine,
+            quarantine_dir=config.data_dir,
+            now_ms=lambda: self._conservative_clock.latest_ms,
+        )
+        self.disk.files.add_unlocked(config.data_dir / commit_marker.FILE_NAME)
+        self.links = ReplicationLinks(
+            tls,
+            engine.link_monitor,
+            on_up=engine.on_up,
+            on_down=engine.on_down,
+            on_frame=engine.on_frame,
+            is_full=self.writes.is_full_replica,
+            is_slow=self.disk.rejects_links,
+            clock=clock,
+            access_digests=AccessDigests(access_files).current,
+            lifecycle=directory.lifecycle,
+            suspension=lambda: state.standing.suspension,
+            on_outdated_peer=directory.record_outdated_peer,
+        )
+
+    def start_background_tasks(self) -> None:
         """Audit the access files, and start the periodic work. The engine must be running."""
         self._file_audit.record_changes()
         self.rotation.start_reencryption()
@@ -217,7 +273,7 @@ class StoreNode:
             report_error=self.disk.report_error,
             audit_key=self.audit_access.audit_key,
             # Cluster time can be too late if the machine has booted with a wrong clock.
-            now_ms=lambda: conservative_clock.update(
+            now_ms=lambda: self._conservative_clock.update(
                 min(self.clock.now_ms(), wall_ms()), monotonic_ms()
             ),
         )
@@ -246,6 +302,9 @@ class StoreNode:
         return promotion
 
     # Events
+
+    def _on_verdict(self, verdict: Verdict) -> None:
+        self.engine.feed(VerdictReceived(verdict, monotonic_ms()))
 
     def on_audit_state(self, failure: str | None) -> None:
         """Report that the audit log has failed, or has recovered if `failure` is None."""
@@ -310,6 +369,11 @@ class StoreNode:
         self.outbox.on_snapshot(seq)
         self.watches.publish_lost()
         self._revalidate_tokens()
+        self.directory.update(is_log_replaced=True)
+
+    def on_state_change(self) -> None:
+        """Pass the state machine's new state to the lifecycle."""
+        self.directory.update()
 
     def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
         """Handle a decided record. Return the sequence number of its audit entry, or 0."""

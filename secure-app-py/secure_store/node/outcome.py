@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from secure_store.storage.integrity.commit_marker import CommitMarker
-
 
 @dataclass(slots=True)
 class Outcome:
@@ -18,8 +16,6 @@ class Outcome:
     damage: str = ""
     # Whether the node has stopped because its database's files were deleted or replaced.
     has_lost_files: bool = False
-    # The final commit marker, or None until all files are closed.
-    marker: CommitMarker | None = None
     # Set as soon as there is a fault, damage or a lost file.
     has_failed: asyncio.Event = field(default_factory=asyncio.Event)
 

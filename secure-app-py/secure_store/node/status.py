@@ -82,7 +82,7 @@ def readiness_warnings(
     if state.degraded and desired.failover_armed and is_witness_replaced:
         return [
             "This primary needs its previous replica or its previous witness. If both of their "
-            "directories are lost, run `promote --force` on this node."
+            f"directories are lost, run {config.online_command('promote', '--force')}."
         ]
     if lacks_replica_flag(state, config):
         return [MISSING_REPLICA_FLAG]

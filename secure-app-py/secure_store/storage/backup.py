@@ -29,7 +29,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from secure_store.config import ConfigError, command_line
+from secure_store.config import ConfigError
 from secure_store.core.audit import AuditWatermark
 from secure_store.core.data.internal_keys import FIRST_VALID_KEY
 from secure_store.core.data.kv import CorruptDataError
@@ -181,7 +181,7 @@ def _describe_copy(
         database.begin_read()
         if problems := list(database.inspect()):
             raise BackupError(
-                f"{data_dir} is corrupt (run {command_line('doctor')}): {problems[0]}"
+                f"{data_dir} is corrupt (the doctor command lists all damage): {problems[0]}"
             )
         last, durable = database.last(), database.load_state()
         database.end_read()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.lifecycle.disk.copy_hint import CopyHint
 from secure_store.vendor.nodekit.system import data_dir
 from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError, DataDir
@@ -39,14 +39,16 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
     """
 
     def check_identity(stored: Identity) -> str | None:
-        return None if stored == identity else f"belongs to {stored}, not to {identity}"
+        same_id = f"--id={stored.node_id} or " if stored.service == identity.service else ""
+        problem = f"belongs to {stored}, not to {identity}: pass {same_id}another --data_dir"
+        return None if stored == identity else problem
 
     if (path / RESTORE_TEMP_DIR).exists():
-        raise ConfigError(f"{path} contains an unfinished restore: empty it and restore again")
+        raise DirectoryError(f"{path} contains an unfinished restore: empty it and restore again")
     try:
         directory = DataDir.open(path, Identity, check_identity, private=True)
     except DamagedIdentityError as e:
-        raise ConfigError(
+        raise DirectoryError(
             f"{e}: if the directory belongs to {identity}, move that file away and start again"
         ) from None
     if directory.identity is not None:

@@ -41,6 +41,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.config import ConfigError
 from secure_store.core.data.kv import CorruptDataError
+from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.formats.encoding import read_stripped
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
@@ -185,7 +186,7 @@ class Keyring:
             return False
         return True
 
-    def check_master_file(self, path: Path) -> None:
+    def check_master_file(self, path: Path, rotate_command: str) -> None:
         """Raise `ConfigError` unless a start would find the master key that is in use."""
         with self._lock:  # At each step of a rotation, one of the files has that key.
             if hmac.compare_digest(read_master_key(path), self._master_key):
@@ -196,8 +197,8 @@ class Keyring:
                     if hmac.compare_digest(key, self._master_key):
                         return
         raise ConfigError(
-            f"{path} is not the master key that is in use: put the correct file back, or run "
-            "`key rotate --master` on this node to switch to the key in that file"
+            f"{path} is not the master key that is in use: put the correct file back, or switch to "
+            f"the key in that file by running {rotate_command}"
         )
 
     def matches_file(self) -> bool:
@@ -260,9 +261,9 @@ class Keyring:
         try:
             return cls(path, master, msgspec.json.decode(raw, type=_KeyringFile))
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as e:
-            raise ConfigError(f"{path} is corrupt: {e}; {_REMEDY}") from None
+            raise DirectoryError(f"{path} is corrupt: {e}; {_REMEDY}") from None
         except CorruptDataError as e:
-            raise ConfigError(
+            raise DirectoryError(
                 f"{path}: {e}; check --master_key_file, and if that is correct, {_REMEDY}"
             ) from None
 
@@ -293,7 +294,7 @@ def read_master_key(path: Path) -> bytes:
             path.with_name("identity.json").exists() and ignores_modes(path.resolve().parent)
         )
     except FileNotFoundError:
-        raise ConfigError(f"master key missing: {path} does not exist") from None
+        raise DirectoryError(f"master key missing: {path} does not exist") from None
     except OSError as e:
         raise ConfigError(f"master key {path}: {e.strerror or e}") from e
     except ValueError:

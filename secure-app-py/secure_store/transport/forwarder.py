@@ -16,7 +16,7 @@ from yarl import URL
 
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.peers.resolver import new_connector
+from secure_store.vendor.nodekit.peers.resolver import LazySession
 
 CONNECT_TIMEOUT_S = 1.5
 SLICE_BYTES = 256 << 10  # A large body is encrypted in slices, so that other requests get a turn.
@@ -28,7 +28,12 @@ class Forwarder:
     def __init__(self, tls: Tls, primary_url: Callable[[], str]) -> None:
         self._tls = tls
         self._primary_url = primary_url
-        self._session: aiohttp.ClientSession | None = None
+        self._is_stopped = False
+        self._session = LazySession(
+            limit=0,  # The server's own connection limit bounds the number of forwarded requests.
+            timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
+            skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+        )
         self._in_flight: set[asyncio.Timeout] = set()
 
     @asynccontextmanager
@@ -41,23 +46,13 @@ class Forwarder:
             ApiError: 503, if the primary is unreachable, or the link goes down inside the block.
         """
         url = self._primary_url()
-        if not url:
-            raise _unreachable_error(definite=True)
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                # The server's own connection limit bounds the number of forwarded requests.
-                connector=new_connector(limit=0),
-                cookie_jar=aiohttp.DummyCookieJar(),
-                timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
-                skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
-            )
-        if self._session.closed:  # This node is shutting down.
+        if not url or self._is_stopped:
             raise _unreachable_error(definite=True)
         abort = asyncio.timeout(None)
         try:
             async with abort:
                 self._in_flight.add(abort)
-                async with self._session.request(
+                async with self._session.get().request(
                     method,
                     URL(url + target, encoded=True),
                     headers={**headers, "Content-Length": str(len(body))},
@@ -82,8 +77,8 @@ class Forwarder:
 
     async def stop(self) -> None:
         """Close the HTTP session."""
-        if self._session is not None:
-            await self._session.close()
+        self._is_stopped = True
+        await self._session.close()
 
 
 async def _send_once(

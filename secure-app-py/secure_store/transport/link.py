@@ -22,6 +22,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, StrEnum
 from functools import partial
 
 import aiohttp
@@ -38,8 +39,8 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
-from secure_store.vendor.nodekit.peers.resolver import new_connector
+from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError, classify
+from secure_store.vendor.nodekit.peers.resolver import new_session
 
 log = logging.getLogger(__name__)
 
@@ -47,8 +48,6 @@ PEER_NAME = "the peer"  # In warnings.
 PEER_SERVICE = "secure-store"
 PEER_PATH = "/peer/stream"
 PROTOCOL_VERSION = 5
-NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the peer's certificate.
-SELF_CONNECTION = "This is the node itself"
 CONNECTION_BROKEN = "the connection breaks"  # The peer closed it without giving a reason.
 # Release 0.1.0 uses a WebSocket, so its connections fail before the handshake.
 _SPEAKS_FIRST_PROTOCOL = f"speaks the protocol of another release: {OUTDATED_PEER}"
@@ -57,6 +56,15 @@ CLOSE_TIMEOUT_S = 0.5  # Time to flush a closing link.
 PROBE_INTERVAL_S = 0.5
 # OpenSSL's names for the TLS alerts that reject a certificate (RFC 8446, section 6.2).
 _CERTIFICATE_ALERTS = ("UNKNOWN_CA", "CERTIFICATE", "DECRYPT_ERROR")
+
+
+class LinkRejection(StrEnum):
+    """The rejections that a dialing node reacts to. The values are part of the peer protocol."""
+
+    NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the certificate.
+    SELF_CONNECTION = "This is the node itself"
+    FULL = DISK_FULL
+    SLOW = DISK_SLOW
 
 
 class AuditCheckpoint(msgspec.Struct, frozen=True, tag="audit_head"):
@@ -88,7 +96,7 @@ class _ErrorBody(msgspec.Struct):
 
     error: str = ""
     detail: str = ""
-    reason: str = ""  # From /readyz.
+    reason: LinkRejection | None = None  # From /readyz. Any other reason fails to decode.
 
 
 WireMessage = Message | AuditCheckpoint
@@ -226,7 +234,7 @@ class ReplicationLinks:
         host = request.remote or ""
         if not self._tls.is_peer(certificate):
             if certificate is not None:
-                self._record_certificate_error(host, NOT_PINNED, is_node=True)
+                self._record_certificate_error(host, LinkRejection.NOT_PINNED, is_node=True)
             error = ApiError(403, "Peer certificate required")
             if host in self._certificate_errors:
                 error.details["detail"] = self._certificate_errors[host]
@@ -246,7 +254,7 @@ class ReplicationLinks:
     def _admit(self, incarnation: _Incarnation, _: bytes | None) -> str | None:
         """Return the reason for rejecting a peer, or None to accept it."""
         if incarnation.name == self._incarnation.name:
-            return SELF_CONNECTION
+            return LinkRejection.SELF_CONNECTION
         self.peer_sync_delay_ms = incarnation.sync_delay_ms
         if self._is_full() or self._is_slow():
             reason = DISK_FULL if self._is_full() else DISK_SLOW
@@ -297,28 +305,29 @@ class ReplicationLinks:
         A node that rejects our certificate drops the connection without an explanation. We then
         reconnect without a certificate, as an ordinary client, to receive its error response.
         """
+        cause: Enum | None = classify(error, LinkRejection).cause
         reason = describe_connection_error(error)
         if not reason:
             body = await self._probe(url + PEER_PATH)
             reason = f"{body.error}: {body.detail}" if body.detail else CONNECTION_BROKEN
         is_distrusted = isinstance(error, ssl.SSLCertVerificationError)
-        verb = "trust" if is_distrusted or reason == NOT_PINNED else "reach"
+        verb = "trust" if is_distrusted or cause is LinkRejection.NOT_PINNED else "reach"
         self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
         if is_distrusted:
             await asyncio.to_thread(_send_alert, url, self._tls.anonymous)
         # Poll /readyz, because each link attempt costs an audit entry.
-        while reason in (DISK_FULL, DISK_SLOW):
-            self.needs_sync_delay = reason == DISK_SLOW
+        while cause in (LinkRejection.FULL, LinkRejection.SLOW):
+            self.needs_sync_delay = cause is LinkRejection.SLOW
             await asyncio.sleep(PROBE_INTERVAL_S)
-            if reason == DISK_SLOW and self._incarnation.sync_delay_ms:
+            if cause is LinkRejection.SLOW and self._incarnation.sync_delay_ms:
                 return  # The replica compares the two disks only in a handshake.
-            reason = (await self._probe(url + "/readyz")).reason
+            cause = (await self._probe(url + "/readyz")).reason
 
     async def _probe(self, url: str) -> _ErrorBody:
         try:
             async with (
                 asyncio.timeout(connections.CONNECT_TIMEOUT_S),
-                aiohttp.ClientSession(connector=new_connector()) as session,
+                new_session() as session,
                 session.get(url, ssl=self._tls.anonymous, allow_redirects=False) as response,
             ):
                 return msgspec.json.decode(await response.read(), type=_ErrorBody)
@@ -357,7 +366,7 @@ def check_pin(tls: Tls, certificate: bytes | None) -> str | None:
     """Return the reason for rejecting a certificate, or None if it is pinned."""
     if tls.is_peer(certificate):
         return None
-    return CONNECTION_BROKEN if certificate is None else NOT_PINNED
+    return CONNECTION_BROKEN if certificate is None else LinkRejection.NOT_PINNED
 
 
 def _send_alert(url: str, context: ssl.SSLContext) -> None:
@@ -423,12 +432,14 @@ def describe_connection_error(e: Exception) -> str:
             return f"it {_SPEAKS_FIRST_PROTOCOL}"
         case connections.UpgradeError():
             return f"no node of this store answers there (HTTP {e.status})"
-        case connections.HandshakeError() if str(e) == SELF_CONNECTION:
+        case connections.HandshakeError() if (
+            classify(e, LinkRejection).cause is LinkRejection.SELF_CONNECTION
+        ):
             return "that is this node itself (--replica, or --advertise_url on the other one)"
         case ssl.SSLCertVerificationError():
             return f"its certificate is refused here: {e.verify_message} (--peer_cert)"
         case ssl.SSLError():
-            return "" if "_ALERT_" in str(e) else f"no TLS: {e}"
+            return "" if "_ALERT_" in str(getattr(e, "reason", "")) else f"no TLS: {e}"
         case ConnectionResetError() | ConnectionAbortedError() | BrokenPipeError():
             return ""
         case ConnectionRefusedError():  # On Windows, os.strerror() has no text for this code.

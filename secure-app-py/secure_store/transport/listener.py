@@ -1,14 +1,24 @@
-"""The store's TLS listener, which responds to plain HTTP and reports failed handshakes."""
+"""The store's TLS listener, which responds to plain HTTP and reports failed handshakes.
+
+The witness and a node that has not opened its database also share their small HTTP server.
+"""
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Callable
 
-from secure_store.transport.tls import NODE_PROTOCOL
-from secure_store.vendor.nodekit.http.tls_listener import MAX_PENDING_HANDSHAKES, TlsListener
+from aiohttp import web
 
-__all__ = ["MAX_PENDING_HANDSHAKES", "Listener"]
+from secure_store.metrics import Metrics
+from secure_store.transport.tls import NODE_PROTOCOL, Tls
+from secure_store.vendor.nodekit.http.application import Api
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.request import Request
+from secure_store.vendor.nodekit.http.routes import Handler, Route, StreamHandler
+from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.http.tls_listener import MAX_PENDING_HANDSHAKES, TlsListener
 
 _BODY = b'{"error":"Client sent an HTTP request to an HTTPS server"}'
 PLAIN_HTTP_RESPONSE = (
@@ -35,3 +45,38 @@ class Listener(TlsListener):
             on_handshake_failed(host, error, NODE_PROTOCOL.encode() in first_bytes)
 
         super().__init__(context, max_pending, report, PLAIN_HTTP_RESPONSE)
+
+
+async def serve_links_only(
+    server: HttpServer,
+    listening_socket: socket.socket,
+    tls: Tls,
+    *,
+    path: str,
+    accept: StreamHandler,
+    readyz: Handler,
+    fallback_error: Callable[[], ApiError],
+) -> None:
+    """Start to serve the health checks, and links from pinned certificates at `path`.
+
+    There is no `/metrics`, because that route needs a token and an audit entry.
+    """
+
+    async def accept_pinned(request: web.BaseRequest) -> web.StreamResponse:
+        ssl_object = request.get_extra_info("ssl_object")
+        if ssl_object is None or not tls.is_peer(ssl_object.getpeercert(True)):
+            raise ApiError(403, "Peer certificate required")
+        return await accept(request)
+
+    def healthz(request: Request) -> None:
+        request.respond(b'{"status":"alive"}')
+
+    routes = (
+        Route("GET", "/healthz", healthz, "", None),
+        Route("GET", "/readyz", readyz, "", None),
+        Route("GET", path, accept_pinned, "", None, streams=True),
+    )
+    server.serve(Api(server.name, routes, Metrics(), fallback_error=fallback_error))
+    # The dialing node reports a failed handshake itself, together with the flag to correct.
+    listener = Listener(lambda: tls.server, lambda *_: None, server.max_connections)
+    await server.listen(listening_socket, None, listener.accept)

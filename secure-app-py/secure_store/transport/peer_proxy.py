@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 
 from secure_store.transport.tls import Tls
-from secure_store.vendor.nodekit.peers.resolver import new_connector
+from secure_store.vendor.nodekit.peers.resolver import LazySession
 
 RESPONSE_TIMEOUT_S = 5.0
 STREAM_IDLE_TIMEOUT_S = 40.0  # The peer sends a keep-alive every second.
@@ -26,7 +26,7 @@ class PeerProxy:
     def __init__(self, tls: Tls, url: Callable[[], str]) -> None:
         self._tls = tls
         self._url = url
-        self._session: aiohttp.ClientSession | None = None
+        self._session = LazySession()
 
     async def get(self, target: str, authorization: str) -> tuple[int, bytes] | None:
         """Send a GET, and return the status and body, or None if the peer is unreachable."""
@@ -57,11 +57,7 @@ class PeerProxy:
     async def _request(
         self, target: str, authorization: str, total_s: float | None, idle_s: float
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        if self._session is None:
-            self._session = aiohttp.ClientSession(connector=new_connector())
-        if self._session.closed:
-            raise aiohttp.ClientConnectionError("this node is shutting down")
-        async with self._session.get(
+        async with self._session.get().get(
             self._url() + target,
             ssl=self._tls.anonymous,
             allow_redirects=False,
@@ -74,8 +70,7 @@ class PeerProxy:
 
     async def stop(self) -> None:
         """Close the HTTP session."""
-        if self._session is not None:
-            await self._session.close()
+        await self._session.close()
 
 
 async def _read_events(content: aiohttp.StreamReader, on_event: Callable[[bytes], None]) -> None:

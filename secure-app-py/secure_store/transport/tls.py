@@ -31,7 +31,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
-from secure_store.config import Address, ConfigError, command_line
+from secure_store.config import Address, ConfigError, cert_command
 from secure_store.transport.hosts import covers
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
@@ -366,8 +366,9 @@ def ensure_certificate(config: ServerTlsSettings) -> bool:
         return False
     if not config.make_cert:
         missing_path = config.key if config.cert.exists() else config.cert
+        command = cert_command(config.cert, config.key, config.addr)
         raise ConfigError(
-            f"--cert/--key: {missing_path} does not exist ({command_line('cert')} creates both)"
+            f"--cert/--key: {missing_path} does not exist (if neither does, {command} creates both)"
         )
     with FileLock(config.cert.with_name(f".{config.cert.name}.lock")):
         if config.cert.exists() and config.key.exists():

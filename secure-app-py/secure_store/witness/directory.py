@@ -7,6 +7,7 @@ position with which it has seen each node, and so reveals their outdated directo
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -14,12 +15,40 @@ import msgspec
 from secure_store.core.replication.witness import WitnessRecord
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.vendor.nodekit.formats import checked_json
-from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection
+from secure_store.vendor.nodekit.lifecycle.directory import DirectoryFacts, OpenDirectoryFacts
+from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from secure_store.vendor.nodekit.system import remedies
 from secure_store.witness.config import WitnessConfig
 from secure_store.witness.record_file import COPY_NAME, FILE_NAME
 
 _REVISIONS_PER_EPOCH = 1_000_000
+
+
+class WitnessFacts(DirectoryFacts):
+    """The facts of a witness's directory before its record is loaded."""
+
+    def find_missing_proof(self, peers: Sequence[Report]) -> None:
+        """Require no proof, because a witness copies no data."""
+
+
+class OpenWitnessFacts(WitnessFacts, OpenDirectoryFacts):
+    """The facts of a running witness's directory."""
+
+    def __init__(self, lifecycle: Lifecycle, has_moved: Callable[[], bool]) -> None:
+        self._lifecycle = lifecycle
+        self._has_moved = has_moved
+
+    def position(self) -> int:
+        """Return the position of the latest stored record."""
+        return self._lifecycle.inspection.position
+
+    def has_moved(self) -> bool:
+        """Return whether the path no longer leads to the locked directory."""
+        return self._has_moved()
+
+    def on_change(self) -> None:
+        """Do nothing, because the witness reads the lifecycle's state for each request."""
 
 
 def create_lifecycle(config: WitnessConfig) -> Lifecycle:
@@ -28,7 +57,8 @@ def create_lifecycle(config: WitnessConfig) -> Lifecycle:
         config.data_dir,
         SERVICE,
         WITNESS_MEMBER,
-        find_missing_proof=lambda _: None,
+        WitnessFacts(),
+        fresh_start=remedies.fresh_start(config.data_dir, is_loopback=config.addr.is_loopback),
         require_prepared=config.require_prepared_dir,
         chooses_cluster_id=False,
     )

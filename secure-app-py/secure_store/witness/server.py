@@ -15,9 +15,7 @@ from copy import copy
 from functools import partial
 
 import msgspec
-from aiohttp import web
 
-from secure_store.background import start_restarting
 from secure_store.core.replication import witness
 from secure_store.core.replication.safety import check_witness_record
 from secure_store.core.replication.witness import (
@@ -27,11 +25,10 @@ from secure_store.core.replication.witness import (
     WitnessRecord,
     WitnessRequest,
 )
-from secure_store.metrics import Metrics
 from secure_store.node.engine import monotonic_ms
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.data_dir import Identity, open_data_dir
-from secure_store.transport.listener import Listener
+from secure_store.transport.listener import serve_links_only
 from secure_store.transport.tls import Tls, ensure_certificate, reload_certificates
 from secure_store.transport.witness_link import (
     WITNESS_PATH,
@@ -40,11 +37,9 @@ from secure_store.transport.witness_link import (
     WitnessMessage,
     create_links,
 )
-from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.health import respond_with_readiness
 from secure_store.vendor.nodekit.http.request import Request
-from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
@@ -52,10 +47,16 @@ from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, S
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.observability.health_log import HealthLog
-from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system import process, remedies
 from secure_store.vendor.nodekit.system.data_dir import MOVED_MESSAGE
+from secure_store.vendor.nodekit.system.tasks import start_restarting
 from secure_store.witness.config import WitnessConfig, parse
-from secure_store.witness.directory import create_lifecycle, describe_record, has_forgotten_promises
+from secure_store.witness.directory import (
+    OpenWitnessFacts,
+    create_lifecycle,
+    describe_record,
+    has_forgotten_promises,
+)
 from secure_store.witness.record_file import (
     has_record,
     load_record,
@@ -86,7 +87,6 @@ class WitnessServer:
         self._data_dir = data_dir = lifecycle.directory
         self._lifecycle = lifecycle
         self._has_moved = has_moved
-        self._tls = tls
         self._relay = relay
         self._on_fatal = on_fatal
         self._state = witness.start(load_record(data_dir), monotonic_ms())
@@ -96,20 +96,9 @@ class WitnessServer:
         lifecycle.load(describe_record(self._state.record))
         self._announce(self._state.record)
 
-    def routes(self) -> list[Route]:
-        """Return the route for the nodes' connections, and the health checks."""
-
-        def healthz(request: Request) -> None:
-            request.respond(b'{"status":"alive"}')
-
-        def readyz(request: Request) -> None:
-            respond_with_readiness(request, self.not_ready_reason(), self.warnings())
-
-        return [
-            Route("GET", WITNESS_PATH, self._accept, "Connect as a node", None, streams=True),
-            Route("GET", "/healthz", healthz, "Liveness check", None),
-            Route("GET", "/readyz", readyz, "Readiness check", None),
-        ]
+    def readyz(self, request: Request) -> None:
+        """Respond to the readiness check."""
+        respond_with_readiness(request, self.not_ready_reason(), self.warnings())
 
     def not_ready_reason(self) -> str | None:
         """Return why the directory is refused, or None. An empty witness is ready."""
@@ -163,12 +152,6 @@ class WitnessServer:
 
     def _on_disk_error(self, error: OSError) -> None:
         self._disk_failure = error.strerror or str(error)
-
-    async def _accept(self, request: web.BaseRequest) -> web.StreamResponse:
-        ssl_object = request.get_extra_info("ssl_object")
-        if ssl_object is None or not self._tls.is_peer(ssl_object.getpeercert(True)):
-            raise ApiError(403, "Peer certificate required")
-        return await self.links.accept(request)
 
     def _on_requests(self, link: WitnessConnection, messages: Sequence[WitnessMessage]) -> None:
         for request in messages:
@@ -242,12 +225,6 @@ def _describe(record: WitnessRecord) -> str:
     return f"epoch {record.epoch}: the primary is {record.primary_id}, and {failover}"
 
 
-def require_prepared(config: WitnessConfig) -> None:
-    """Enforce `--require_prepared_dir` before any file is created."""
-    if not has_record(config.data_dir):
-        create_lifecycle(config).load(Inspection(Condition.EMPTY))
-
-
 def main(argv: Sequence[str]) -> int:
     """Run a witness. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
 
@@ -259,18 +236,8 @@ def main(argv: Sequence[str]) -> int:
             relay_socket = None
             if config.relay_addr is not None:
                 relay_socket = stack.enter_context(process.bind(config.relay_addr, "--relay_addr"))
-            if ensure_certificate(config):
-                log.warning("generated the certificate %s and its key %s", config.cert, config.key)
-            tls = Tls(config)
-            require_prepared(config)
-            data_dir = open_data_dir(config.data_dir, Identity("secure_store_witness", "witness"))
-            try:
-                with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-                    return runner.run(
-                        serve(config, listening_socket, relay_socket, tls, data_dir.has_moved)
-                    )
-            finally:
-                data_dir.close()
+            with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
+                return runner.run(serve(config, listening_socket, relay_socket, stack))
 
     return process.run_main(configure_and_run)
 
@@ -279,30 +246,45 @@ async def serve(
     config: WitnessConfig,
     listening_socket: socket.socket,
     relay_socket: socket.socket | None,
-    tls: Tls,
-    has_moved: Callable[[], bool] = lambda: False,
+    locks: ExitStack,
 ) -> int:
-    """Serve until a signal or a fault, and return the exit code."""
+    """Start, serve until a signal or a fault, and return the exit code.
+
+    `locks` receives the lock of the data directory.
+    """
+    if ensure_certificate(config):
+        log.warning("generated the certificate %s and its key %s", config.cert, config.key)
+    tls, lifecycle = Tls(config), create_lifecycle(config)
+    if not has_record(config.data_dir):  # Enforce --require_prepared_dir before creating a file.
+        create_lifecycle(config).load(Inspection(Condition.EMPTY))
+    with remedies.offering(lifecycle.fresh_start):
+        data_dir = open_data_dir(config.data_dir, Identity("secure_store_witness", "witness"))
+    locks.callback(data_dir.close)
     stop = process.create_stop_event()
     # The HTTP server and unfinished handshakes get a quarter of the descriptors each. The relay
     # gets the other half, and needs two for each connection.
     max_connections = process.raise_descriptor_limit() // 4
     relay = Relay(dict(config.nodes), max_connections)
-    lifecycle = create_lifecycle(config)
-    server = WitnessServer(lifecycle, tls, relay, stop.set, has_moved)
-    await lifecycle.start(lambda: lifecycle.inspection.position, has_moved)
+    server = WitnessServer(lifecycle, tls, relay, stop.set, data_dir.has_moved)
+    lifecycle.open(OpenWitnessFacts(lifecycle, data_dir.has_moved))
+    await lifecycle.wait_until_recorded()
     http_server = HttpServer(WITNESS_SERVICE, max_connections)
-    http_server.serve(
-        Api(WITNESS_SERVICE, server.routes(), Metrics(), fallback_error=_not_a_node_error)
+    tasks = (
+        start_restarting("certificates", partial(reload_certificates, tls)),
+        start_restarting("disk", server.monitor_disk),
+        start_restarting("files", server.watch_files),
     )
-    # The nodes report failed handshakes themselves, together with the flag to correct.
-    listener = Listener(lambda: tls.server, lambda *_: None, max_connections)
-    reload_task = start_restarting("certificates", partial(reload_certificates, tls))
-    disk_task = start_restarting("disk", server.monitor_disk)
-    watch_task = start_restarting("files", server.watch_files)
     install_sighup_handler(stop, lambda: log.info("SIGHUP: checking the certificates"))
     try:
-        await http_server.listen(listening_socket, None, listener.accept)
+        await serve_links_only(
+            http_server,
+            listening_socket,
+            tls,
+            path=WITNESS_PATH,
+            accept=server.links.accept,
+            readyz=server.readyz,
+            fallback_error=_not_a_node_error,
+        )
         log.info("listening on https://%s", config.addr, extra={"event": "listening"})
         if relay_socket is not None:
             await relay.start(relay_socket)
@@ -313,10 +295,9 @@ async def serve(
         await relay.stop()
         await server.links.stop()
         await http_server.stop(DRAIN_TIMEOUT_S)
-        await lifecycle.stop()
+        await lifecycle.close()
     finally:
-        reload_task.cancel()
-        disk_task.cancel()
-        watch_task.cancel()
+        for task in tasks:
+            task.cancel()
     log.info("stopped", extra={"event": "stopped"})
     return 1 if server.has_failed else 0

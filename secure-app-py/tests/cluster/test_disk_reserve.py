@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 NODE_SCRIPT = f"""
 import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})
-from secure_store.cli import script
+from secure_store import server
 from secure_store.storage.database import connection
 from secure_store.storage.database import disk_reserve
 from secure_store.vendor.nodekit.lifecycle.disk.space import Space
@@ -41,7 +41,7 @@ def commit(self, real=connection.Connection.commit):
         raise error
     real(self)
 connection.Connection.commit = commit
-sys.exit(script.main(sys.argv[1:]))
+sys.exit(server.main(sys.argv[1:]))
 """
 
 

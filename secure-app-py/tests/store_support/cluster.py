@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from secure_store.cli import script
+from store_support import script
 from testkit.cluster import Cluster, HttpClient, NodeView, Reply, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 

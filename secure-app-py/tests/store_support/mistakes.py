@@ -8,16 +8,17 @@ import sqlite3
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Set
 from contextlib import closing, suppress
-from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import ClassVar
 
+from secure_store.cli.cluster.quorums import fetch_members, find_quorums
 from secure_store.config import ConfigError
 from secure_store.core.data.kv import CorruptDataError
 from secure_store.storage.database.row_tables import TABLES
 from secure_store.storage.keyring import Keyring, read_master_key
+from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 from store_support.simulated_host import Host, keep_origin
 from store_support.simulated_pair import FROM_PRIMARY, Reply, SimulatedPair, simulate
 from testkit.mistakes.adapter import Adapter, Layout
@@ -173,13 +174,6 @@ class StoreAdapter(Adapter):
                 await self._replace(host)
 
     async def is_safe_to_stop(self, machine: Host) -> bool:
-        if (
-            find_spec("secure_store.cli.cluster.quorums") is None
-        ):  # The source is that of release 0.4.0.
-            return await self.pair.find_ready_primary() is not None
-        from secure_store.cli.cluster.quorums import fetch_members, find_quorums
-        from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
-
         async with self.pair.client() as client:
             members = await fetch_members(client, [self.pair.url(node) for node in self.nodes])
         return not find_obstacles(machine.name, members, find_quorums)

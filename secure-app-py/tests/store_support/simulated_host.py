@@ -12,7 +12,6 @@ import logging
 import pkgutil
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from importlib import import_module
@@ -23,11 +22,12 @@ from typing import Any, cast
 from unittest import mock
 
 from secure_store import cli, server
+from secure_store.node.lifecycle import startup
 from secure_store.node.node import StoreNode
 from secure_store.storage.audit import audit_log
 from secure_store.storage.audit.audit_files import Sink
 from secure_store.storage.database import connection
-from secure_store.transport import link
+from secure_store.transport import link, listener
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
 from secure_store.vendor.nodekit.system.files import file_identity
 from secure_store.witness import server as witness_server
@@ -36,9 +36,12 @@ from testkit.sim.streams import Server, StreamLoop
 from testkit.sim.virtual_loop import current_process
 
 THREADED_MODULES = [
-    f"storage.{name}"
-    for name in ("audit_files", "audit_worker", "backlog", "keyring", "writer", "writer_thread")
-    if f"secure_store.storage.{name}" in sys.modules  # Release 0.4.0 has no `writer_thread`.
+    "storage.audit.audit_files",
+    "storage.audit.audit_worker",
+    "storage.writer.backlog",
+    "storage.keyring",
+    "storage.writer.writer",
+    "storage.writer.writer_thread",
 ]
 
 
@@ -190,7 +193,7 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
     An error in the log ends the run, unless it contains one of `expected_errors`.
     """
     # A command that is imported on its first use would keep the real clock and random numbers.
-    for module in pkgutil.iter_modules(cli.__path__, f"{cli.__name__}."):
+    for module in pkgutil.walk_packages(cli.__path__, f"{cli.__name__}."):
         import_module(module.name)
     with ExitStack() as stack:
 
@@ -203,14 +206,12 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
         stack.callback(logger.removeHandler, collector)
         logger.setLevel(logging.INFO)
         logger.addHandler(collector)
-        hooks = {"Listener": _Listener, "install_sighup_handler": _install_sighup_handler}
-        if startup := sys.modules.get(
-            "secure_store.node.lifecycle.startup"
-        ):  # Release 0.4.0 lacks it.
-            stack.enter_context(mock.patch.multiple(startup, **hooks))
+        hooks = {"install_sighup_handler": _install_sighup_handler}
         for patch in (
             simulated_system(loop, rng, "secure_store", THREADED_MODULES, syncs_files=True),
-            mock.patch.multiple(server, StoreNode=_create_node, **hooks),
+            mock.patch.multiple(server, StoreNode=_create_node, Listener=_Listener, **hooks),
+            mock.patch.multiple(startup, **hooks),
+            mock.patch.object(listener, "Listener", _Listener),
             mock.patch.multiple(witness_server, **hooks),
             mock.patch.object(audit_log, "Sink", create_sink),
             mock.patch.object(HostClocks, "boot_id", _boot_id),

@@ -12,7 +12,7 @@ import hashlib
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from operator import itemgetter
 from pathlib import Path
 from random import Random
@@ -23,10 +23,8 @@ from unittest import mock
 import aiohttp
 
 from secure_store import SecureClient, Trust, config, server
-from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.keyring import make_master_key
-from secure_store.storage.static_access import AccessFiles
-from secure_store.transport.tls import Tls, make_certificate
+from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.witness import config as witness_config
 from secure_store.witness import server as witness_server
@@ -152,7 +150,7 @@ class SimulatedPair:
         """Let TTLs elapse only when the caller moves the result. Call this before `start`."""
         clocks = ManualClocks()
         create_clock = functools.partial(ClusterClock, host=clocks)
-        self._stack.enter_context(mock.patch.object(server, "ClusterClock", create_clock))
+        self._stack.enter_context(mock.patch("secure_store.node.node.ClusterClock", create_clock))
         return clocks
 
     # Processes
@@ -179,26 +177,14 @@ class SimulatedPair:
         )
         settings = config.parse(flags, {})
         with self._recording_refusal(node):
-            if hasattr(server, "check_files"):  # `testkit.mistakes` also runs release 0.4.0.
-                server.check_files(settings)
-            directory = open_data_dir(settings.data_dir, Identity("secure_store", settings.node_id))
-            self._stack.enter_context(closing(directory))
-            keyring, files = server.load_keyring(settings), AccessFiles(settings)
-            sock = node.bind(PORT)
-            return await server.serve(settings, sock, keyring, files, generated_cert=False)
+            return await server.serve(settings, node.bind(PORT), self._stack)
         return 2
 
     async def _run_witness(self, host: Host) -> int:
         pins = [f"--peer_cert={node.files / 'pinned.crt'}" for node in self.nodes]
         settings = witness_config.parse([*self._flags(host), *pins], {})
         with self._recording_refusal(host):
-            if "require_prepared_dir" in host.flags:
-                witness_server.require_prepared(settings)
-            directory = open_data_dir(
-                settings.data_dir, Identity("secure_store_witness", "witness")
-            )
-            self._stack.enter_context(closing(directory))
-            return await witness_server.serve(settings, host.bind(PORT), None, Tls(settings))
+            return await witness_server.serve(settings, host.bind(PORT), None, self._stack)
         return 2
 
     @contextmanager

@@ -161,18 +161,8 @@ def not_primary_error(service: Service) -> ApiError:
     """Build the 421 that directs a client to the primary."""
     routing = service.routing
     error = ApiError(421, "Not the primary", primary=routing.primary_url())
-    if routing.accepts_writes() or routing.connected_primary_url():
-        return error
-    if service.health.rejects_links():
-        error.details["detail"] = (
-            "This replica stays disconnected until its own disk recovers. Send the request to the "
-            "primary."
-        )
-    else:
-        error.details["detail"] = (
-            "This node cannot reach the primary. Start the primary, or promote the replica if the "
-            "primary is lost."
-        )
+    if not (routing.accepts_writes() or routing.connected_primary_url()):
+        error.details["detail"] = service.health.explain_missing_primary()
     return error
 
 

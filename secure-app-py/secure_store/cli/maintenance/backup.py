@@ -20,7 +20,7 @@ from secure_store.cli.common import (
 )
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
-from secure_store.config import ConfigError, command_line, valid_name
+from secure_store.config import ConfigError, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
 from secure_store.storage.keyring import read_master_key
@@ -103,15 +103,13 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int
     echo(
         "in a pair, give this node --replica and the other node --primary, whichever flags they "
         "had before; the other node and the witness need empty data directories, "
-        f"and with --require_prepared_dir also `{command_line('doctor --prepare')}`"
+        "which must be prepared again if they use --require_prepared_dir"
     )
     if not without_tokens:
+        echo("tokens revoked after the backup are valid again; check the token list")
         echo(
-            f"tokens revoked after the backup are valid again; check `{command_line('token list')}`"
-        )
-        echo(
-            "so are secret IDs that were destroyed or used up, and deleted AppRoles; check "
-            f"`{command_line('approle list-secret-ids')}`"
+            "so are secret IDs that were destroyed or used up, and deleted AppRoles; check each "
+            "AppRole's secret IDs"
         )
     return 0
 

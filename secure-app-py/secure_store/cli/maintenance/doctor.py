@@ -34,7 +34,7 @@ from secure_store.cli.maintenance.directory import DirectoryDoctor, private_copy
 from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import Refused, SecureClient, SecureError
-from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, command_line, https_url
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, https_url
 from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.data.changes import PutToken
 from secure_store.core.replication.effects import DurableState
@@ -55,6 +55,7 @@ from secure_store.transport.tls import certificate_hosts, certificate_problems, 
 from secure_store.vendor.nodekit.lifecycle.doctor import doctor_options
 from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 from secure_store.vendor.nodekit.peers.access_comparison import describe_difference
+from secure_store.vendor.nodekit.system import remedies
 from secure_store.vendor.nodekit.system.data_dir import is_in_use
 from secure_store.vendor.nodekit.system.files import suggest_chmod
 from secure_store.witness.record_file import has_record
@@ -216,7 +217,8 @@ def _check_tls_version(context: DoctorContext) -> list[str]:
 def _check_tokens(context: DoctorContext) -> list[str]:
     if context.tokens_file is None:
         problems = [
-            f"no --tokens_file: the demo tokens are enabled; run {command_line('token bootstrap')}"
+            "no --tokens_file: the demo tokens are enabled; run "
+            + remedies.command("token", "bootstrap", "tokens.json", "--role", "admin")
         ]
     else:
         entries = read_tokens_file(expand_path(context.tokens_file))
@@ -324,7 +326,11 @@ def _check_backups(context: DoctorContext) -> list[str]:
     except OSError as e:
         return [f"--backups: {directory}: {e.strerror}"]
     if not backups:
-        return [f"{directory} contains no backup of this cluster; run {command_line('backup')}"]
+        out = directory / time.strftime("backup-%Y%m%d-%H%M%S")
+        command = remedies.command(
+            "backup", "--out", out, "--data_dir", context.data_dir, *context.node.key_flags()
+        )
+        return [f"{directory} contains no backup of this cluster; run {command}"]
     modified_at, newest = max(backups)
     age_days = (time.time() - modified_at) / 86_400
     if age_days > MAX_BACKUP_AGE_DAYS:

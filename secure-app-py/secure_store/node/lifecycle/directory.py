@@ -1,67 +1,148 @@
-"""The store's part of the lifecycle of a node's data directory, for the life of the process."""
+"""The store's facts about a node's data directory, while the database is closed and open."""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
+from enum import Enum
 
 import msgspec
 
-from secure_store.config import Config, command_line
+from secure_store.config import Config
 from secure_store.core.replication.effects import DurableState, Standing, StandingChanged
 from secure_store.core.replication.messages import FOREIGN_CLUSTER, Role
+from secure_store.core.replication.pair import Phase
 from secure_store.core.replication.unverified_copy import OUTDATED
 from secure_store.node.engine import Engine
-from secure_store.node.lifecycle.proof import LogFacts, find_gap, find_peer, read_facts
+from secure_store.node.lifecycle.proof import (
+    Gap,
+    LogFacts,
+    find_gap,
+    find_partner,
+    find_peer,
+    read_facts,
+)
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.storage.integrity.inspection import StoredData, describe_log
+from secure_store.storage.integrity.rescue import OpenFiles
+from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.lifecycle.decision import find_duplicate
-from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report, State
+from secure_store.vendor.nodekit.lifecycle.directory import DirectoryFacts, OpenDirectoryFacts
+from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER
 
 DUPLICATE = "Another process runs as this node"
 
 
-class Directory:
-    """The connection between the lifecycle and the node's data.
+class Obstacle(Enum):
+    """The problems of the pair's setup for which a node waits. See `Gap` for those of its data."""
 
-    Until `attach`, the facts come from the latest inspection. Afterward they come from the state
-    machine, which receives the lifecycle's decisions in return.
+    OLD_RELEASE = f"The other node is refused, because {OUTDATED_PEER}"
+    UNCONFIRMED_ORDER = (
+        "The node is waiting for {url}. Start that node, and check that the two trust each other's "
+        "certificates"
+    )
+    DIFFERENT_ORDER = (
+        "{name} has the same place in its list: --peers must have the same order on both nodes"
+    )
+    NOT_THE_REPLICA = (
+        "{name} is already a primary, and does not replicate to this node. To make this node its "
+        "only replica, restart {name} with --replica={own_url} and without --peers or --primary"
+    )
+
+
+class Directory(DirectoryFacts):
+    """The facts from the latest inspection, and what the process has learned about its peer.
 
     Attributes:
         lifecycle: The directory's state.
         stored: The latest inspection.
+        has_outdated_peer: See `record_outdated_peer`.
+        has_met_peer: Whether the peer has responded to an inquiry of the running node.
+        sighted_seq: The last decided record with which any process has seen this node while it is
+            not intact.
     """
 
     def __init__(self, config: Config) -> None:
+        self.config = config
         self.lifecycle = Lifecycle(
             config.data_dir,
             SERVICE,
             config.node_id,
-            find_missing_proof=self._find_missing_proof,
-            may_bootstrap=config.primary is None,
+            self,
+            fresh_start=config.fresh_start,
             require_prepared=config.require_prepared_dir,
             chooses_cluster_id=False,
         )
-        self.lifecycle.detail = lambda: msgspec.msgpack.encode(self._log_facts())
-        self.lifecycle.members = self._list_members
-        self.lifecycle.on_change = self._report_standing
         self.stored = StoredData(Inspection(Condition.UNREADABLE))
-        self._has_outdated_peer = False  # See `record_outdated_peer`.
-        self._has_met_peer = False
-        self._order_problem: str | None = None  # See `confirm_peer_order`.
-        self._config = config
-        self._engine: Engine | None = None
-        # The last decided record with which any process has seen this node while it is not intact.
-        self._sighted_seq = 0
+        self.has_outdated_peer = self.has_met_peer = False
+        self.sighted_seq = 0
+        self._order_problem: Obstacle | None = None  # See `confirm_peer_order`.
+        # The state, the peer's report and the required record in the latest call of `compare`.
+        self._comparison: tuple[DurableState, Report | None, int] = DurableState(), None, 0
 
     @property
-    def _state(self) -> DurableState:
-        return self.stored.marker.state if self._engine is None else self._engine.state.durable
+    def peer(self) -> Report | None:
+        """The report of the other node, if that node is running."""
+        return find_peer(self.lifecycle.running_peers())
 
-    def peer_urls(self) -> list[str]:
+    def may_bootstrap(self) -> bool:
+        """Return whether the flags and the peer allow a new cluster."""
+        return not (self.config.primary or self._order_problem or self.has_outdated_peer)
+
+    def members(self) -> list[str]:
+        """Return the members according to the commit marker."""
+        return _list_members(self.config, self.stored.marker.state)
+
+    def detail(self) -> bytes:
+        """Return the encoded `LogFacts`."""
+        return msgspec.msgpack.encode(self._log_facts())
+
+    def find_missing_proof(self, peers: Sequence[Report]) -> Enum | None:
+        """Compare the inspected data with the peer's."""
+        return self.compare(self.stored.marker.state, self._log_facts(), peers)
+
+    def _log_facts(self) -> LogFacts:
+        state, position = self.stored.marker.state, self.stored.inspection.position
+        return LogFacts(
+            state.role,
+            state.epoch,
+            position,
+            state.confirmed_in_step,
+            initial_role=self.config.initial_role,
+        )
+
+    def compare(
+        self, state: DurableState, own: LogFacts, reports: Sequence[Report]
+    ) -> Gap | Obstacle | None:
+        """Return why a node with this state and log cannot be repaired now, or None if it can."""
+        peer = find_peer(reports)
+        if self.has_outdated_peer or self._order_problem:
+            self._comparison = state, peer, 0
+            return Obstacle.OLD_RELEASE if self.has_outdated_peer else self._order_problem
+        for report in reports:
+            if (sighting := report.sightings.get(self.config.node_id)) is not None:
+                self.sighted_seq = max(self.sighted_seq, sighting.position)
+        # A former primary may have been seen with records that a forced promotion gave up.
+        sighted_seq = self.sighted_seq if state.role is Role.PRIMARY else 0
+        required_seq = max(sighted_seq, self.stored.acknowledged_seq)
+        self._comparison = state, peer, required_seq
+        if peer is None:
+            return Gap.PEER_DOWN if self.peer_urls(state) else Gap.NO_PEER
+        condition = self.lifecycle.condition
+        return find_gap(
+            condition,
+            state,
+            peer,
+            own=own,
+            required_seq=required_seq,
+            is_replicated=condition is Condition.DAMAGED and self.stored.marker.is_replicated,
+        )
+
+    def peer_urls(self, state: DurableState) -> list[str]:
         """Return the other node's URL, if that is known."""
-        url = self._config.replica or self._state.peer_url or self._config.primary
+        url = self.config.replica or state.peer_url or self.config.primary
         return [url] if url else []
 
     def standing(self) -> Standing:
@@ -75,23 +156,19 @@ class Directory:
             suspension = OUTDATED
         return Standing(suspension, is_outdated, is_new=lifecycle.state is State.BOOTSTRAPPING)
 
-    def not_ready_reason(self) -> str | None:
-        """Return the lifecycle's reason, unless the node only waits for its first primary."""
-        lifecycle = self.lifecycle
-        is_new = lifecycle.condition is Condition.EMPTY and lifecycle.state is State.WAITING
-        has_known_cluster = any(peer.cluster_id for peer in lifecycle.running_peers())
-        if is_new and not (has_known_cluster or self._has_outdated_peer):
-            return None
-        return lifecycle.not_ready_reason
-
     def confirm_peer_order(self) -> bool:
         """Return whether `--peers` allows an empty node to open, and update the lifecycle.
 
         Two nodes that are each first in their own list would form two clusters. The first node
         therefore waits for the report of the second.
         """
-        self._order_problem = self._find_order_problem()
-        self._update_may_bootstrap()
+        peer, self._order_problem = self.peer, None
+        if self.lifecycle.condition is Condition.EMPTY:
+            if peer is None:
+                self._order_problem = Obstacle.UNCONFIRMED_ORDER if self.config.replica else None
+            elif not peer.cluster_id and read_facts(peer).initial_role is self.config.initial_role:
+                self._order_problem = Obstacle.DIFFERENT_ORDER
+        self.lifecycle.refresh()
         return self._order_problem is None
 
     def record_outdated_peer(self) -> None:
@@ -100,63 +177,190 @@ class Directory:
         Such a peer sends no report, but may have a cluster. The rule still applies while that peer
         is stopped for its upgrade, and ends with its first report.
         """
-        if not self._has_outdated_peer:
-            self._has_outdated_peer = True
-            self._update_may_bootstrap()
+        if not self.has_outdated_peer:
+            self.has_outdated_peer = True
+            self.lifecycle.refresh()
 
     def check_outdated_peer(self) -> bool:
         """Return whether the peer is known to be outdated, and forget that once it has reported."""
-        if self._has_outdated_peer and find_peer(self.lifecycle.running_peers()) is not None:
-            self._has_outdated_peer = False
-            self._update_may_bootstrap()
-        return self._has_outdated_peer
+        if self.has_outdated_peer and self.peer is not None:
+            self.has_outdated_peer = False
+            self.lifecycle.refresh()
+        return self.has_outdated_peer
 
-    def _update_may_bootstrap(self) -> None:
-        is_blocked = self._order_problem or self._has_outdated_peer
-        self.lifecycle.may_bootstrap = self._config.primary is None and not is_blocked
-        self.lifecycle.refresh()
+    # Messages
 
-    def _find_order_problem(self) -> str | None:
-        config, peer = self._config, find_peer(self.lifecycle.running_peers())
-        if self.lifecycle.condition is not Condition.EMPTY:
-            return None
-        if peer is None:
-            return config.replica and (
-                f"The node is waiting for {config.replica}. Start that node, and check that the "
-                "two trust each other's certificates"
+    def explain(self, reason: Enum) -> str:
+        """Return the message for a `Gap` or an `Obstacle`."""
+        config, (state, peer, required_seq) = self.config, self._comparison
+        is_wildcard = parse_address(config.url).is_wildcard
+        text: str = reason.value.format(
+            name=peer.member if peer else state.peer_id or "the other node",
+            peer=peer,
+            facts=peer and read_facts(peer),
+            epoch=state.epoch,
+            seq=required_seq,
+            url=config.replica,
+            own_url=f"{socket.gethostname()}:{config.addr.port}" if is_wildcard else config.url,
+        )
+        return f"{text}. {self._describe_remedy(state, peer)}" if isinstance(reason, Gap) else text
+
+    def _describe_remedy(self, state: DurableState, peer: Report | None) -> str:
+        config, condition, urls = self.config, self.lifecycle.condition, self.peer_urls(state)
+        remedy = "restore a backup"
+        can_salvage = condition is not Condition.EMPTY and (config.data_dir / "store.db").exists()
+        if (
+            peer
+            and peer.condition is Condition.INTACT
+            and read_facts(peer).role is not Role.PRIMARY
+        ):
+            can_salvage &= condition is not Condition.INCOMPLETE
+            remedy = (
+                f"run {config.online_command('promote', '--force', peer_url=urls[0])}"
+                if urls
+                else f"restart this node with --primary and the address of {peer.member}"
             )
-        if not peer.cluster_id and read_facts(peer).initial_role is config.initial_role:
-            return (
-                f"{peer.member} has the same place in its list: --peers must have the same order "
-                "on both nodes"
-            )
-        return None
+        if can_salvage:
+            command = config.offline_command("doctor", "--accept_data_loss")
+            remedy += f". Or, if this node has the most data, stop it and run {command}"
+        first_step = self.describe_rename() or "Put the latest files back, and start all nodes"
+        return f"{first_step}. If the files are lost, {remedy}"
 
-    # A running node
+    def describe_rename(self) -> str:
+        """Return the advice for a node whose peer is paired with another name, or ""."""
+        if (peer := self.peer) is None or (name := find_partner(peer)) in ("", self.config.node_id):
+            return ""
+        return (
+            f"{peer.member} is paired with {name}, so if you have renamed this node, restart it "
+            f"with --id={name} and its earlier data directory"
+        )
 
-    def attach(self, engine: Engine) -> None:
-        """Follow an engine that has started."""
+
+class OpenDirectory(OpenDirectoryFacts):
+    """The facts from the state machine, which receives the lifecycle's decisions in return."""
+
+    def __init__(self, directory: Directory, engine: Engine, files: OpenFiles) -> None:
+        self.lifecycle = directory.lifecycle
+        self._directory = directory
         self._engine = engine
-        engine.on_state_change = self._on_state_change
-        engine.on_log_replaced = self._renew
-        self._report_standing()
-        self._on_state_change()
+        self._state = engine.state
+        self._files = files
+        self._is_closed = False  # The engine still commits its last writes after `close`.
 
-    async def detach(self) -> None:
+    async def close(self) -> None:
         """Save the directory's record, and stop following the engine."""
-        await self.lifecycle.stop()
-        self._engine = None
+        await self.lifecycle.close()
+        self._is_closed = True
+
+    def may_bootstrap(self) -> bool:
+        """Apply the same rule as before the database was opened."""
+        return self._directory.may_bootstrap()
+
+    def members(self) -> list[str]:
+        """Return the members according to the durable state."""
+        return _list_members(self._directory.config, self._state.durable)
+
+    def detail(self) -> bytes:
+        """Return the encoded `LogFacts`."""
+        return msgspec.msgpack.encode(self._log_facts())
+
+    def position(self) -> int:
+        """Return the last decided record."""
+        return self._state.visible_seq
+
+    def has_moved(self) -> bool:
+        """Return whether a file of the open database is no longer at its path."""
+        return bool(self._files.find_lost())
+
+    def find_missing_proof(self, peers: Sequence[Report]) -> Enum | None:
+        """Compare the running node's log with the peer's."""
+        return self._directory.compare(self._state.durable, self._log_facts(), peers)
+
+    def _log_facts(self) -> LogFacts:
+        state = self._state
+        return LogFacts(
+            state.durable.role,
+            state.durable.epoch,
+            state.durable_seq,
+            state.durable.confirmed_in_step,
+            has_damaged_rows=state.disk.is_damaged,
+            last_record_epoch=state.last.epoch,
+            initial_role=self._directory.config.initial_role,
+        )
 
     def inquiry_urls(self) -> list[str]:
         """Return the peer's URL while no link would bring the report that this node needs."""
-        has_outdated_peer = self.check_outdated_peer()
-        if self._engine is None or self._engine.state.needs_link or self._engine.state.session:
+        directory, state = self._directory, self._state
+        has_outdated_peer = directory.check_outdated_peer()
+        if self._is_closed or state.needs_link or state.session:
             return []
-        has_report = find_peer(self.lifecycle.running_peers()) is not None
-        self._has_met_peer |= has_report or has_outdated_peer
-        is_settled = self._has_met_peer or self._engine.state.last_contact_ms is not None
-        is_waiting = self.lifecycle.condition is Condition.EMPTY or self.standing().suspension
-        return self.peer_urls() if is_waiting or not is_settled else []
+        directory.has_met_peer |= directory.peer is not None or has_outdated_peer
+        is_settled = directory.has_met_peer or state.last_contact_ms is not None
+        is_waiting = self.lifecycle.condition is Condition.EMPTY or directory.standing().suspension
+        return directory.peer_urls(state.durable) if is_waiting or not is_settled else []
+
+    # Events
+
+    def on_change(self) -> None:
+        """Pass the lifecycle's decision to the state machine."""
+        self._engine.feed(StandingChanged(self._directory.standing()))
+
+    def update(self, *, is_log_replaced: bool = False) -> None:
+        """Pass the state machine's new state to the lifecycle."""
+        if self._is_closed:
+            return
+        state = self._state
+        inspection = describe_log(state.durable, state.durable_seq)
+        # An outdated node is verified once it has caught up, or an operator has promoted it.
+        if is_log_replaced or (state.standing.is_outdated and not state.is_unverified_copy):
+            self._directory.sighted_seq = 0
+            self.lifecycle.renew(inspection)
+        else:
+            self.lifecycle.update(inspection)
+
+    # Messages
+
+    def repair_status(self) -> Enum:
+        """Return whether the peer is sending data, is about to, or will never connect."""
+        session, peer = self._state.session, self._directory.peer
+        if session and session.phase in (Phase.FOLLOWING, Phase.INSTALLING, Phase.TAIL):
+            return Reason.COPYING
+        if session is None and peer and (facts := read_facts(peer)).role is Role.PRIMARY:
+            is_single = not find_partner(peer) and facts.initial_role is not Role.PRIMARY
+            if is_single or peer.processes.keys() - {self._state.node_id, WITNESS_MEMBER}:
+                return Obstacle.NOT_THE_REPLICA
+        return Reason.AWAITING_COPY
+
+    def explain(self, reason: Enum) -> str:
+        """Return the message for a `Gap` or an `Obstacle`."""
+        return self._directory.explain(reason)
+
+    def not_ready_reason(self) -> str | None:
+        """Return the lifecycle's reason, unless the node only waits for its first primary."""
+        lifecycle = self.lifecycle
+        is_new = lifecycle.condition is Condition.EMPTY and lifecycle.state is State.WAITING
+        has_known_cluster = any(peer.cluster_id for peer in lifecycle.running_peers())
+        if is_new and not (has_known_cluster or self._directory.has_outdated_peer):
+            return None
+        return lifecycle.not_ready_reason
+
+    def readiness_warnings(self) -> list[str]:
+        """Return why a primary that has never had a replica leaves a running node unused."""
+        state, peer = self._state, self._directory.peer
+        if peer is None or not state.is_primary or state.desired.peer_id or self.lifecycle.reason:
+            return []
+        is_foreign = peer.is_foreign_to(state.desired.cluster_id)
+        if is_foreign and (advice := self._directory.describe_rename()):
+            return [
+                f"This node has formed a new cluster, whose writes are not replicated. {advice}"
+                f"{self.lifecycle.fresh_start}."
+            ]
+        if peer.condition is Condition.EMPTY and not state.wants_replica:
+            return [
+                f"{peer.member} is waiting for data, but this primary has no replica. Restart this "
+                f"node with --replica and the address of {peer.member}."
+            ]
+        return []
 
     def is_peer_unusable(self) -> bool:
         """Return whether the other node is running on a directory from which it cannot serve.
@@ -164,91 +368,12 @@ class Directory:
         A node at the gate can neither verify a token nor audit a request, so it rejects `/metrics`.
         This node's metrics report the problem instead.
         """
-        peer = find_peer(self.lifecycle.running_peers())
+        peer = self._directory.peer
         return peer is not None and (
             peer.condition is not Condition.INTACT
             or peer.is_foreign_to(self.lifecycle.record.cluster_id)
         )
 
-    def _report_standing(self) -> None:
-        if self._engine is not None:
-            self._engine.feed(StandingChanged(self.standing()))
 
-    def _on_state_change(self) -> None:
-        if self._engine is None:
-            return
-        state = self._engine.state
-        if state.standing.is_outdated and not state.is_unverified_copy:
-            self._renew()  # The node has caught up, or an operator has forced its promotion.
-        else:
-            self.lifecycle.update(describe_log(state.durable, state.durable_seq))
-
-    def _renew(self) -> None:
-        if self._engine is not None:
-            self._sighted_seq = 0
-            self.lifecycle.renew(describe_log(self._state, self._engine.state.durable_seq))
-
-    # Reports and proof
-
-    def _list_members(self) -> list[str]:
-        witness = [WITNESS_MEMBER] if self._config.witness else []
-        return [self._config.node_id, self._state.peer_id, *witness]
-
-    def _log_facts(self) -> LogFacts:
-        state, position = self._state, self.stored.inspection.position
-        facts = LogFacts(
-            state.role,
-            state.epoch,
-            position,
-            state.confirmed_in_step,
-            initial_role=self._config.initial_role,
-        )
-        if self._engine is not None:
-            running = self._engine.state
-            facts = msgspec.structs.replace(
-                facts,
-                last_seq=running.durable_seq,
-                has_damaged_rows=running.disk.is_damaged,
-                last_record_epoch=running.last.epoch,
-            )
-        return facts
-
-    def _find_missing_proof(self, reports: Sequence[Report]) -> str | None:
-        if self._has_outdated_peer:
-            return f"The other node is refused, because {OUTDATED_PEER}"
-        if self._order_problem:
-            return self._order_problem
-        state, condition, peer = self._state, self.lifecycle.condition, find_peer(reports)
-        is_damaged, marker = condition is Condition.DAMAGED, self.stored.marker
-        for report in reports:
-            if (sighting := report.sightings.get(self._config.node_id)) is not None:
-                self._sighted_seq = max(self._sighted_seq, sighting.position)
-        if peer is not None:
-            # A former primary may have been seen with records that a forced promotion gave up.
-            sighted_seq = self._sighted_seq if state.role is Role.PRIMARY else 0
-            gap = find_gap(
-                condition,
-                state,
-                peer,
-                own=self._log_facts(),
-                required_seq=max(sighted_seq, self.stored.acknowledged_seq),
-                is_replicated=is_damaged and marker.is_replicated,
-            )
-        elif self.peer_urls():
-            gap = f"The node is waiting for {state.peer_id or 'the other node'}"
-        else:
-            gap = "No other node is known"
-        return gap and f"{gap}. {_describe_remedy(condition, peer)}"
-
-
-def _describe_remedy(condition: Condition, peer: Report | None) -> str:
-    if peer and peer.condition is Condition.INTACT and read_facts(peer).role is not Role.PRIMARY:
-        last_resort = f"run `{command_line('promote --force')}` on {peer.member}"
-        if condition in (Condition.DAMAGED, Condition.OUTDATED):
-            last_resort += f", or `{command_line('doctor --accept_data_loss')}` on this node"
-    else:
-        last_resort = (
-            f"restore a backup, or run `{command_line('doctor --accept_data_loss')}` on the node "
-            "with the most data"
-        )
-    return f"Put the latest files back, and start all nodes. If the files are lost, {last_resort}"
+def _list_members(config: Config, state: DurableState) -> list[str]:
+    return [config.node_id, state.peer_id, *([WITNESS_MEMBER] if config.witness else [])]

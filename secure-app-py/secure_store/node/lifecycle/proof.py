@@ -8,6 +8,7 @@ that primary's own files can show.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum
 
 import msgspec
 
@@ -29,6 +30,19 @@ class LogFacts(msgspec.Struct, frozen=True):
     initial_role: Role = Role.UNJOINED  # The role that the node's flags give it in a new cluster.
 
 
+class Gap(Enum):
+    """The reasons why no peer can repair this node. A value is the template of the message."""
+
+    NO_PEER = "No other node is known"
+    PEER_DOWN = "The node is waiting for {name}"
+    PEER_NOT_INTACT = "The data directory of {name} is {peer.condition}"
+    PEER_DAMAGED = "The data of {name} is damaged too"
+    EARLIER_EPOCH = "{name} is in epoch {facts.epoch}, but this node has reached epoch {epoch}"
+    SHORTER_LOG = "{name} ends at record {facts.last_seq}, but record {seq} was acknowledged"
+    DIVERGED_LOG = "The log of {name} does not continue this node's log"
+    PEER_IS_REPLICA = "{name} is a replica, and may lack writes that this node acknowledged alone"
+
+
 def read_facts(report: Report) -> LogFacts:
     """Return the facts in a report. Those of an invalid one prove nothing."""
     try:
@@ -42,6 +56,13 @@ def find_peer(reports: Sequence[Report]) -> Report | None:
     return next((report for report in reports if report.member != WITNESS_MEMBER), None)
 
 
+def find_partner(report: Report) -> str:
+    """Return the name of the node with which the sender is paired, or "" if there is none."""
+    return next(
+        (name for name in report.members if name not in (report.member, WITNESS_MEMBER)), ""
+    )
+
+
 def find_gap(
     condition: Condition,
     state: DurableState,
@@ -50,7 +71,7 @@ def find_gap(
     own: LogFacts,
     required_seq: int,
     is_replicated: bool,
-) -> str | None:
+) -> Gap | None:
     """Return why the peer may lack a write that this node has acknowledged, or None.
 
     Args:
@@ -61,15 +82,15 @@ def find_gap(
         required_seq: The last record that is known to have been decided in this node's epoch.
         is_replicated: `CommitMarker.is_replicated` of a damaged database.
     """
-    facts, name = read_facts(peer), peer.member
+    facts = read_facts(peer)
     if peer.condition is not Condition.INTACT:
-        return f"The data directory of {name} is {peer.condition}"
+        return Gap.PEER_NOT_INTACT
     if facts.has_damaged_rows and condition is Condition.DAMAGED:
-        return f"The data of {name} is damaged too"
+        return Gap.PEER_DAMAGED
     if facts.epoch < state.epoch:
-        return f"{name} is in epoch {facts.epoch}, but this node has reached epoch {state.epoch}"
+        return Gap.EARLIER_EPOCH
     if facts.epoch == state.epoch and facts.last_seq < required_seq:
-        return f"{name} ends at record {facts.last_seq}, but record {required_seq} was acknowledged"
+        return Gap.SHORTER_LOG
     if facts.role is Role.PRIMARY:
         return None
     # An outdated primary keeps its log and fetches the rest. A damaged one resigns.
@@ -77,8 +98,8 @@ def find_gap(
     is_prefix = facts.last_record_epoch == own.last_record_epoch and facts.last_seq <= own.last_seq
     if can_fetch and facts.last_record_epoch != state.epoch and not is_prefix:
         # If this epoch began on an old copy, replication would overwrite the peer's real log.
-        return f"The log of {name} does not continue this node's log"
+        return Gap.DIVERGED_LOG
     can_resign = (is_replicated or state.is_resigning) and facts.is_in_step
     if facts.epoch == state.epoch and (can_fetch or can_resign):
         return None
-    return f"{name} is a replica, and may lack writes that this node acknowledged alone"
+    return Gap.PEER_IS_REPLICA

@@ -7,15 +7,13 @@ import socket
 from contextlib import AsyncExitStack
 from functools import partial
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.config import Config, ConfigError
 from secure_store.core.replication.messages import Role
-from secure_store.metrics import Metrics
 from secure_store.node.lifecycle.directory import Directory
-from secure_store.node.lifecycle.proof import find_peer, read_facts
+from secure_store.node.lifecycle.proof import read_facts
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.audit.audit_files import segments
 from secure_store.storage.integrity import commit_marker, repair
@@ -23,13 +21,12 @@ from secure_store.storage.integrity.inspection import inspect_data
 from secure_store.storage.keyring import Keyring
 from secure_store.transport.inquiries import create_inquiries
 from secure_store.transport.link import PEER_PATH, PEER_SERVICE
-from secure_store.transport.listener import Listener
+from secure_store.transport.listener import serve_links_only
 from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WITNESS_PATH, WITNESS_SERVICE
-from secure_store.vendor.nodekit.http.application import Api
+from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.request import Request
-from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.lifecycle.disk.errors import is_busy
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
@@ -53,7 +50,7 @@ def check_files(config: Config) -> None:
     has_had_data = commit_marker.read_marker(config.data_dir) or (record and record.history.runs)
     has_audit_log = segments(config.data_dir / "audit" / "audit.log")
     if (database_path.exists() or has_had_data or has_audit_log) and not keyring_path.exists():
-        raise ConfigError(
+        raise DirectoryError(
             f"keyring missing: restore {keyring_path}, which contains the keys for "
             f"{database_path}, or see secure-app-py/docs/operating.md"
         )
@@ -63,7 +60,7 @@ def check_files(config: Config) -> None:
         and not has_had_data
         and any(map(segments, config.audit_files))
     ):
-        raise ConfigError(
+        raise DirectoryError(
             f"database missing: {database_path} does not exist, but the audit log does; put the "
             "file back, or restore a backup into an empty directory"
         )
@@ -75,21 +72,17 @@ class Startup:
     """One passage through the lifecycle's gate.
 
     Args:
-        config: The node's settings.
         directory: The directory's lifecycle.
         keyring: The open keyring.
-        tls: The contexts for the peer.
         known_damage: The damage for which this process has stopped its node, or "".
     """
 
-    def __init__(
-        self, config: Config, directory: Directory, keyring: Keyring, tls: Tls, known_damage: str
-    ) -> None:
-        self._config = config
+    def __init__(self, directory: Directory, keyring: Keyring, known_damage: str) -> None:
+        self._config = directory.config
         self._directory = directory
         self._lifecycle = directory.lifecycle
         self._keyring = keyring
-        self._tls = tls
+        self._tls = tls = Tls(self._config)
         self._known_damage = known_damage
         self._inquiries = create_inquiries(
             self._lifecycle, tls, on_outdated_peer=directory.record_outdated_peer
@@ -151,7 +144,7 @@ class Startup:
                 raise
             return Inspection(Condition.UNREADABLE, problem=str(e))
         if not self._inquiries.urls:
-            self._inquiries.urls = self._directory.peer_urls()
+            self._inquiries.urls = self._directory.peer_urls(stored.marker.state)
             self._inquiries.untried.update(self._inquiries.urls)
         return stored.inspection
 
@@ -166,23 +159,19 @@ class Startup:
         return lifecycle.state not in (State.REFUSED, State.RETRYING)
 
     async def _listen(self, listening_socket: socket.socket, stack: AsyncExitStack) -> None:
-        def healthz(request: Request) -> None:
-            request.respond(b'{"status":"alive"}')
-
         def readyz(_: Request) -> None:
             raise waiting_error(self._lifecycle)
 
-        # There is no /metrics, because that route needs a token and an audit entry.
-        routes = (
-            Route("GET", "/healthz", healthz, "", None),
-            Route("GET", "/readyz", readyz, "", None),
-            Route("GET", PEER_PATH, self._accept, "", None, streams=True),
+        server = HttpServer(PEER_SERVICE, process.raise_descriptor_limit() // 4)
+        await serve_links_only(
+            server,
+            listening_socket,
+            self._tls,
+            path=PEER_PATH,
+            accept=self._inquiries.accept,
+            readyz=readyz,
+            fallback_error=self._build_error,
         )
-        max_connections = process.raise_descriptor_limit() // 4
-        server = HttpServer(PEER_SERVICE, max_connections)
-        server.serve(Api(PEER_SERVICE, routes, Metrics(), fallback_error=self._build_error))
-        listener = Listener(lambda: self._tls.server, lambda *_: None, max_connections)
-        await server.listen(listening_socket, None, listener.accept)
         stack.push_async_callback(server.stop, DRAIN_TIMEOUT_S)
 
     def _build_error(self) -> ApiError:
@@ -191,15 +180,9 @@ class Startup:
         reason = self._lifecycle.not_ready_reason or "starting"
         return ApiError(503, error, headers=RETRY_HEADERS, reason=reason, definite=True)
 
-    async def _accept(self, request: web.BaseRequest) -> web.StreamResponse:
-        ssl_object = request.get_extra_info("ssl_object")
-        if ssl_object is None or not self._tls.is_peer(ssl_object.getpeercert(True)):
-            raise ApiError(403, "Peer certificate required")
-        return await self._inquiries.accept(request)
-
     def _start_repair(self) -> None:
         config, lifecycle, marker = self._config, self._lifecycle, self._directory.stored.marker
-        if marker.state.role is Role.UNJOINED and (peer := find_peer(lifecycle.running_peers())):
+        if marker.state.role is Role.UNJOINED and (peer := self._directory.peer):
             state = replace(
                 marker.state,
                 cluster_id=peer.cluster_id,

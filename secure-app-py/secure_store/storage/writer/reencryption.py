@@ -11,7 +11,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from secure_store.config import command_line
 from secure_store.core.data.kv import CorruptDataError
 from secure_store.storage.database.connection import SUMMARY_ROW
 from secure_store.storage.database.database import Database
@@ -73,7 +72,7 @@ class ReencryptionJob:
         if self.corrupt_rows:
             # This text reaches the audit log, so it keeps its released wording. "Do not open" means
             # that the rows cannot be decrypted.
-            return f"{self.corrupt_rows} rows do not open: run {command_line('doctor')}"
+            return f"{self.corrupt_rows} rows do not open"
         if any(data_dir.glob("quarantine-*.db")):
             return "there are quarantined copies"
         try:

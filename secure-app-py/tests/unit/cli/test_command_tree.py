@@ -17,13 +17,13 @@ from typing import NamedTuple
 import pytest
 from click.shell_completion import ShellComplete
 
-from secure_store.cli import script
 from secure_store.cli.main import main
 from secure_store.cli.maintenance.doctor import doctor_command
 from secure_store.config import Config
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.config.settings import HelpRequested, load
 from secure_store.vendor.nodekit.system import process
+from store_support import script
 from testkit.cluster import Reservation
 
 ADMIN_COMMANDS = (

@@ -13,7 +13,6 @@ from types import SimpleNamespace
 import pytest
 
 from secure_store import config
-from secure_store.cli import script
 from secure_store.cli.remote import read_token
 from secure_store.config import Config, ConfigError
 from secure_store.core.access.policy import Effect
@@ -21,6 +20,7 @@ from secure_store.server import load_keyring
 from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.storage.keyring import make_master_key, read_master_key
 from secure_store.storage.static_access import load_policies, load_tokens
+from store_support import script
 from store_support.cluster import run_command
 
 ENCODINGS = {

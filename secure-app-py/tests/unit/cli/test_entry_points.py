@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from secure_store import config
-from secure_store.cli import script
 from secure_store.cli.main import main
 from secure_store.cli.maintenance import keys
 from secure_store.vendor.nodekit.system import process
+from store_support import script
 
 
 def run_script(args: list[str]) -> None:
@@ -33,14 +32,6 @@ def test_output_uses_invoked_program_name(
     assert "main.py" in script_output
     executable_output = CliRunner().invoke(main, command.split(), prog_name="secure-store").output
     assert executable_output.split() == script_output.replace("main.py", "secure-store").split()
-
-
-@pytest.mark.parametrize("program", ["main.py", "secure-store"])
-def test_suggested_command_uses_invoked_program_name(
-    monkeypatch: pytest.MonkeyPatch, program: str
-) -> None:
-    monkeypatch.setattr(process, "program", f"{program} serve".replace(".py serve", ".py"))
-    assert config.command_line("doctor") == f"{program} doctor"
 
 
 @pytest.mark.parametrize("command", ["policy check r read a --file p.json", "token --help"])

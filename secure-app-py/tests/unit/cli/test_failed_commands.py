@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.cli import script
 from secure_store.config import ConfigError
 from secure_store.storage.backup import create, restore
 from secure_store.storage.data_dir import Identity, open_data_dir
@@ -26,6 +25,7 @@ from secure_store.storage.keyring import (
     replace_master,
 )
 from secure_store.vendor.nodekit.system import files
+from store_support import script
 from store_support.database import MASTER, make_database
 
 
