@@ -74,6 +74,14 @@ class Route:
         max_body_bytes: A body of this size is accepted even if the API's own limit is lower.
         prepare: Speeds up a GET request that clients repeat byte for byte. It takes the request's
             target and returns a `PreparedRead`, or None if the target is invalid.
+        is_node_specific: Whether the route describes or administers the node that receives the
+            request. Forwarding such a request would silently act on the wrong node. Only a subclass
+            of `Api` that forwards and audits requests reads this attribute and the following ones.
+        needs_data: Whether the node must have current data. A node-specific route never needs it.
+        action: The name of the operation in the audit log.
+        is_probe: Whether requests are exempt from auditing.
+        is_write: Whether the audit entry must be durable before the response.
+        dialect: The subclass's description of another product's API that the route emulates.
     """
 
     method: str
@@ -100,6 +108,12 @@ class Route:
     body_example: object = None
     max_body_bytes: int = 0
     prepare: Callable[[str], PreparedRead | None] | None = None
+    is_node_specific: bool = False
+    needs_data: bool = True
+    action: str = ""
+    is_probe: bool = False
+    is_write: bool = False
+    dialect: Any = None
 
 
 class RouteTable:

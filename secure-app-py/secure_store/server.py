@@ -19,7 +19,7 @@ from functools import partial
 from secure_store.api.credentials.demo_tokens import demo_tokens_route
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.app import SecureApi
-from secure_store.api.reference.openapi import Route
+from secure_store.api.reference.openapi import define_route
 from secure_store.api.service import Availability
 from secure_store.config import Config, ConfigError, parse
 from secure_store.core.data.changes import Genesis, encode_changes
@@ -291,11 +291,10 @@ def running_tasks(
 async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[HttpServer, Listener]:
     """Start to accept clients and the peer."""
     config, links = node.config, node.links
-    peer_route = Route(
+    peer_route = define_route(
         "GET",
         PEER_PATH,
         lambda context, request: links.accept(request, lambda: access.audit_peer_stream(context)),
-        "",
         is_public=True,
         is_node_specific=True,
         action="peer/stream",

@@ -10,11 +10,10 @@ from secure_store.api import administration
 from secure_store.api.credentials import adoption, approles, tokens
 from secure_store.api.events import Subscriber
 from secure_store.api.keys import operations, watch_source
-from secure_store.api.keys.waiting_reads import reauthorize_reads
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
 from secure_store.api.reference import responses
-from secure_store.api.reference.openapi import Route, build_document
+from secure_store.api.reference.openapi import build_document, define_route
 from secure_store.api.schemas import (
     AdoptBody,
     AuditQuery,
@@ -130,8 +129,8 @@ _WRITE_ERRORS = (409, 422)
 _READ_HEADERS = ("ETag", "X-Replication")
 _WRITE_HEADERS = ("ETag", "X-Replication", "Idempotent-Replay")
 
-ROUTES = reauthorize_reads(
-    Route(
+ROUTES = (
+    define_route(
         "GET",
         "/get",
         operations.get,
@@ -141,7 +140,7 @@ ROUTES = reauthorize_reads(
         error_statuses=(304, 404, 412),
         headers=_READ_HEADERS,
     ),
-    Route(
+    define_route(
         "POST",
         "/set",
         operations.set_value,
@@ -152,7 +151,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/delete",
         operations.delete,
@@ -163,7 +162,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/undelete",
         operations.undelete,
@@ -174,7 +173,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/destroy",
         operations.destroy,
@@ -185,7 +184,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/list",
         operations.list_keys,
@@ -194,7 +193,7 @@ ROUTES = reauthorize_reads(
         response=responses.Listing,
         headers=("X-Replication",),
     ),
-    Route(
+    define_route(
         "GET",
         "/history",
         operations.history,
@@ -204,7 +203,7 @@ ROUTES = reauthorize_reads(
         error_statuses=_KEY_ERRORS,
         headers=("X-Replication",),
     ),
-    Route(
+    define_route(
         "POST",
         "/txn",
         operations.txn,
@@ -215,7 +214,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/watch",
         watch_source.watch,
@@ -224,7 +223,7 @@ ROUTES = reauthorize_reads(
         media_types=_SSE,
         streams=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/audit",
         administration.read_audit,
@@ -234,7 +233,7 @@ ROUTES = reauthorize_reads(
         error_statuses=(404,),
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/audit/anchors",
         administration.read_anchors,
@@ -243,7 +242,7 @@ ROUTES = reauthorize_reads(
         media_types=("application/jsonl",),
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/whoami",
         tokens.whoami,
@@ -251,7 +250,7 @@ ROUTES = reauthorize_reads(
         response=responses.Whoami,
         needs_data=False,
     ),
-    Route(
+    define_route(
         "GET",
         "/tokens",
         tokens.list_tokens,
@@ -259,7 +258,7 @@ ROUTES = reauthorize_reads(
         query=TokensQuery,
         response=responses.Tokens,
     ),
-    Route(
+    define_route(
         "POST",
         "/tokens",
         tokens.create_token,
@@ -270,7 +269,7 @@ ROUTES = reauthorize_reads(
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "DELETE",
         "/tokens",
         tokens.revoke_token,
@@ -281,7 +280,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/tokens/adopt",
         adoption.adopt_tokens,
@@ -292,7 +291,7 @@ ROUTES = reauthorize_reads(
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/tokens/self/children",
         tokens.create_child_token,
@@ -303,7 +302,7 @@ ROUTES = reauthorize_reads(
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/tokens/self/renew",
         tokens.renew_self,
@@ -313,7 +312,7 @@ ROUTES = reauthorize_reads(
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "DELETE",
         "/tokens/self",
         tokens.revoke_self,
@@ -323,7 +322,7 @@ ROUTES = reauthorize_reads(
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/capabilities",
         tokens.capabilities,
@@ -332,14 +331,14 @@ ROUTES = reauthorize_reads(
         response=responses.Capabilities,
     ),
     *approles.ROUTES,
-    Route(
+    define_route(
         "GET",
         "/policies",
         administration.list_policies,
         "List all roles and their rules",
         response=responses.Policies,
     ),
-    Route(
+    define_route(
         "GET",
         "/policies/{role}/check",
         administration.check_policy,
@@ -348,7 +347,7 @@ ROUTES = reauthorize_reads(
         response=responses.PolicyVerdict,
         error_statuses=(404,),
     ),
-    Route(
+    define_route(
         "GET",
         "/policies/{role}",
         administration.get_policy,
@@ -356,7 +355,7 @@ ROUTES = reauthorize_reads(
         response=responses.Policy,
         error_statuses=(404,),
     ),
-    Route(
+    define_route(
         "PUT",
         "/policies/{role}",
         administration.put_policy,
@@ -367,7 +366,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "DELETE",
         "/policies/{role}",
         administration.delete_policy,
@@ -377,7 +376,7 @@ ROUTES = reauthorize_reads(
         headers=_WRITE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/admin/promote",
         administration.promote,
@@ -388,7 +387,7 @@ ROUTES = reauthorize_reads(
         is_write=True,
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "POST",
         "/admin/rotate",
         administration.rotate,
@@ -399,7 +398,7 @@ ROUTES = reauthorize_reads(
         is_write=True,
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/status",
         status,
@@ -407,7 +406,7 @@ ROUTES = reauthorize_reads(
         response=responses.Status,
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/replication",
         replication,
@@ -415,7 +414,7 @@ ROUTES = reauthorize_reads(
         response=responses.Replication,
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/healthz",
         healthz,
@@ -424,7 +423,7 @@ ROUTES = reauthorize_reads(
         is_public=True,
         is_probe=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/readyz",
         readyz,
@@ -435,7 +434,7 @@ ROUTES = reauthorize_reads(
         is_public=True,
         is_probe=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/metrics",
         metrics,
@@ -444,7 +443,7 @@ ROUTES = reauthorize_reads(
         media_types=("application/json", "text/plain"),
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/events",
         events,
@@ -454,7 +453,7 @@ ROUTES = reauthorize_reads(
         streams=True,
         is_node_specific=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/openapi.json",
         openapi,
@@ -463,7 +462,7 @@ ROUTES = reauthorize_reads(
         is_public=True,
         needs_data=False,
     ),
-    Route(
+    define_route(
         "GET",
         "/docs",
         docs,
@@ -472,7 +471,7 @@ ROUTES = reauthorize_reads(
         is_public=True,
         is_probe=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/",
         dashboard,
@@ -481,7 +480,7 @@ ROUTES = reauthorize_reads(
         is_public=True,
         is_probe=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/page/{file}",
         page_file,

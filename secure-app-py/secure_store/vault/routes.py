@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from secure_store.api.keys.waiting_reads import reauthorize_reads
 from secure_store.api.pipeline.request import Dialect, Handler, RequestContext, Response
-from secure_store.api.reference.openapi import Route
+from secure_store.api.reference.openapi import define_route
 from secure_store.vault import approles, auth_methods, mounts, secrets, system, terraform, tokens
 from secure_store.vault.capabilities import capabilities_self
 from secure_store.vault.dialect import DIALECT
 from secure_store.vendor.nodekit.http.request import unquote_utf8
+from secure_store.vendor.nodekit.http.routes import Route
 
 # The handler and the audit action for each KV endpoint and method. PUT means the same as POST.
 _KV_HANDLERS: dict[tuple[str, str], tuple[Callable[[RequestContext], Awaitable[Response]], str]] = {
@@ -60,11 +60,10 @@ def _routes(
 ) -> list[Route]:
     """Return one route for each of the space-separated methods."""
     return [
-        Route(
+        define_route(
             method,
             path,
             handler,
-            "",
             action=action,
             dialect=dialect,
             is_write=is_write,
@@ -169,7 +168,7 @@ _MOUNT = "/v1/sys/mounts/{path*}"
 _UI_MOUNTS = "/v1/sys/internal/ui/mounts"
 
 # The first route that matches is used.
-ROUTES = reauthorize_reads(
+ROUTES = (
     *_routes("GET", "/v1/sys/health", system.health, "vault/health", is_probe=True),
     *_routes("GET", "/v1/sys/init", system.initialized, "vault/initialized", is_probe=True),
     *_routes("GET", "/v1/sys/seal-status", system.seal_status, "vault/seal_status", is_probe=True),

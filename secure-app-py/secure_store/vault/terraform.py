@@ -106,7 +106,7 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
     return Response(error.to_json(), error.status, headers)
 
 
-DIALECT = Dialect(find_token, error_response)
+DIALECT = Dialect(find_token, error_response, is_always_forwarded=True)
 
 
 async def read(request: RequestContext) -> Response:

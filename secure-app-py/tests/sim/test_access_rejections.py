@@ -78,7 +78,7 @@ async def expect_no_change(pair: SimulatedPair) -> AsyncIterator[None]:
 async def test_every_private_route_requires_a_token(pair: SimulatedPair) -> None:
     async with expect_no_change(pair):
         for route in (*ROUTES, *VAULT_ROUTES):
-            if not route.is_public:
+            if route.permission is not None:
                 path = re.sub(r"\{.*?\}", "ci", route.path)
                 reply = await pair.request(pair.a, route.method, path, token="")
                 assert reply.status == (403 if path.startswith("/v1/") else 401), route

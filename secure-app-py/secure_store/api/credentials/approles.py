@@ -13,7 +13,7 @@ from secure_store.api.credentials.token_lifecycle import undefined_roles
 from secure_store.api.credentials.tokens import new_token_response
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
-from secure_store.api.reference.openapi import Route
+from secure_store.api.reference.openapi import define_route
 from secure_store.api.reference.responses import Count, Ok, TokenMade
 from secure_store.api.schemas import PositiveMs, RoleNames, UseLimit, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -320,7 +320,7 @@ def _describe(context: RequestContext, approle: registry.AppRole) -> AppRoleInfo
 _DELETE_HEADERS = ("X-Replication", "Idempotent-Replay")
 
 ROUTES = (
-    Route(
+    define_route(
         "POST",
         "/login",
         login,
@@ -332,14 +332,14 @@ ROUTES = (
         is_public=True,
         is_write=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/approles",
         list_approles,
         "List the AppRoles that the caller may administer",
         response=AppRoleNames,
     ),
-    Route(
+    define_route(
         "GET",
         "/approles/{name}",
         get_approle,
@@ -347,7 +347,7 @@ ROUTES = (
         response=AppRoleInfo,
         error_statuses=(404,),
     ),
-    Route(
+    define_route(
         "PUT",
         "/approles/{name}",
         put_approle,
@@ -357,7 +357,7 @@ ROUTES = (
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "DELETE",
         "/approles/{name}",
         delete_approle,
@@ -367,7 +367,7 @@ ROUTES = (
         headers=_DELETE_HEADERS,
         is_write=True,
     ),
-    Route(
+    define_route(
         "GET",
         "/approles/{name}/secret-ids",
         list_secret_ids,
@@ -375,7 +375,7 @@ ROUTES = (
         response=SecretIds,
         error_statuses=(404,),
     ),
-    Route(
+    define_route(
         "POST",
         "/approles/{name}/secret-ids",
         create_secret_id,
@@ -386,7 +386,7 @@ ROUTES = (
         headers=("X-Replication",),
         is_write=True,
     ),
-    Route(
+    define_route(
         "DELETE",
         "/approles/{name}/secret-ids",
         destroy_secret_id,

@@ -1,4 +1,4 @@
-"""The request pipeline around every handler.
+"""The store's steps in nodekit's request pipeline.
 
 Each request goes through these steps:
 
@@ -16,6 +16,7 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Coroutine, Sequence
+from functools import partial
 from typing import Any, cast
 
 from aiohttp import web
@@ -23,7 +24,7 @@ from aiohttp import web
 from secure_store.api.pipeline import access, availability, forwarding
 from secure_store.api.pipeline.error_mapping import to_api_error
 from secure_store.api.pipeline.request import Handler, RequestContext, Response, Stream
-from secure_store.api.reference.openapi import Route
+from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.config import Config
@@ -32,12 +33,12 @@ from secure_store.vendor.nodekit.http import routes
 from secure_store.vendor.nodekit.http.application import (
     Api,
     make_response,
-    request_target,
     run_handler,
 )
-from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
+from secure_store.vendor.nodekit.http.errors import ApiError, internal_error
 from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
+from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.observability.request_log import (
     log_limit,
     log_refusal,
@@ -56,17 +57,17 @@ _REVEALING_STATUSES = (404, 409, 412)
 # covers the details that start with "Expected".
 _EXCEEDED_LIMIT = re.compile(rb'^(?!.*:"Expected ).*(?:<= \d|at most|not exceed)')
 CONTEXT_KEY = web.RequestKey("context", RequestContext)
-_UNKNOWN_ROUTE = Route("*", "", lambda _: Response(b""), "", is_public=True, action="unknown")
+ROUTE_KEY = web.RequestKey("route", Route)
+_UNKNOWN_ROUTE = define_route("*", "", lambda _: Response(b""), is_public=True, action="unknown")
 
 
 class SecureApi(Api):
-    """The store's HTTP application. `peer_routes` are served in addition to the standard routes."""
+    """The store's HTTP application. `extra_routes` are served beside the standard routes."""
 
-    def __init__(self, service: Service, config: Config, peer_routes: Sequence[Route]) -> None:
-        all_routes = (*ROUTES, *peer_routes)
+    def __init__(self, service: Service, config: Config, extra_routes: Sequence[Route]) -> None:
         super().__init__(
             "secure-store",
-            [self._to_nodekit_route(route) for route in all_routes],
+            (*ROUTES, *extra_routes),
             service.metrics,
             origins=Origins(
                 "https",
@@ -79,27 +80,8 @@ class SecureApi(Api):
             nat=config.nat,
         )
         self._service = service
-        self._routes = {(route.method, route.path): route for route in all_routes}
 
-    def _to_nodekit_route(self, route: Route) -> routes.Route:
-        def handle(request: Request) -> Coroutine[Any, Any, None] | None:
-            return self._handle(route, request)
-
-        async def stream(request: web.BaseRequest) -> web.StreamResponse:
-            return await self._stream(route, request)
-
-        handler: Any = stream if route.streams else handle
-        return routes.Route(
-            route.method,
-            route.path,
-            handler,
-            route.summary,
-            None,
-            streams=route.streams,
-            max_body_bytes=route.max_body_bytes,
-        )
-
-    def _admit(self, route: Route, context: RequestContext) -> None:
+    def _check_access(self, route: Route, context: RequestContext) -> None:
         """Check the audit log, the token and the node's data, or raise `ApiError`."""
         if route.is_probe:
             return
@@ -108,11 +90,11 @@ class SecureApi(Api):
             raise access.audit_unavailable_error()
         availability.admit(route, context)
 
-    # The fast path, for ordinary requests
+    # Requests with a complete body, from the fast path or from aiohttp
 
-    def dispatch(self, route: routes.Route, request: Request) -> None:
+    def dispatch(self, route: Route, request: Request) -> None:
         """Run the route's handler, which must audit the request even after an early disconnect."""
-        run_handler(cast("routes.MaybeAsyncHandler", route.handler), request, must_start=True)
+        run_handler(partial(self._handle, route), request, must_start=True)
 
     def _handle(self, route: Route, request: Request) -> Coroutine[Any, Any, None] | None:
         """Respond immediately if possible. Otherwise return a coroutine that responds."""
@@ -129,11 +111,11 @@ class SecureApi(Api):
         context.path_params, context.body = request.path_params, request.body
         result: Response | ApiError | Awaitable[Response | ApiError]
         try:
-            self._admit(route, context)
+            self._check_access(route, context)
             if context.principal.uses_left >= 0:  # -1 means that the token has no use limit.
                 result = _handle_limited_token(route, context)
             else:
-                result = cast("Handler", route.handler)(context)
+                result = _call_handler(route, context)
         except Exception as e:  # noqa: BLE001 - every exception becomes a response
             result = self._to_api_error(context, e)
             if forwarding.should_forward(route, context, result):
@@ -227,78 +209,51 @@ class SecureApi(Api):
             )
         return error
 
-    # The aiohttp path, for streams and unusual requests
+    # The further steps of streams and unusual requests, which aiohttp parses
 
-    async def handle_aiohttp_request(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Handle a request that aiohttp has parsed.
-
-        The token is checked before the body is read, and again afterward. Requests that never reach
-        a handler, and streams that fail to start, get their audit entry here.
-        """
-        request_id = clean_request_id(request.headers.get("X-Request-Id"))
-        route = self._find_route(request)
+    def admit(self, route: Route | None, request: web.BaseRequest) -> None:
+        """Check the token before the body is read. `dispatch` checks it again afterward."""
+        route = route or _UNKNOWN_ROUTE
         context = request[CONTEXT_KEY] = RequestContext(
             self._service,
             route.action,
             request.raw_path,
             request.headers,
             request.remote or "",
-            request_id,
+            request[routes.REQUEST_ID],
             route.dialect,
         )
-        try:
-            error = self._check_before_body(route, request, context)
-            if error is None:
-                response = await super().handle_aiohttp_request(request)
-            else:
-                response = self._error_response(request, context, error)
-        except (asyncio.CancelledError, ConnectionError):
-            if routes.BUFFERED_REQUEST not in request:
-                access.audit_disconnect(context)
-            raise
-        if "Upgrade" in request.headers and not response.prepared:
-            # After this header, the server can no longer recognize Vault's LIST method.
-            response.force_close()
-        # A buffered request was passed on to `_handle`, which writes its audit entry.
-        if routes.BUFFERED_REQUEST in request or context.is_audited or route.is_probe:
-            return response
-        context.request_id = response.headers["X-Request-Id"]
-        durable = access.audit_request(context, response.status)
-        if durable is not None:
-            try:
-                await access.wait_for_audit(context, durable, response.status)
-            except ApiError as e:
-                return self._error_response(request, context, e)
-        return response
-
-    def _check_before_body(
-        self, route: Route, request: web.BaseRequest, context: RequestContext
-    ) -> ApiError | None:
-        """Return the error with which to reject a request before its body is read, or None."""
+        request[ROUTE_KEY] = route
         try:
             access.reject_duplicate_authorization(request.headers.getall("Authorization", []))
-            self._admit(route, context)
+            self._check_access(route, context)
         except ApiError as e:
             # A request that will be forwarded needs its body.
             if not forwarding.should_forward(route, context, e):
-                return self._to_api_error(context, e)
-        return None
+                raise self._to_api_error(context, e) from None
 
-    def _find_route(self, request: web.BaseRequest) -> Route:
-        try:
-            path = request_target(request).partition("?")[0]
-            match, _ = self.route_table.find(request.method, path)
-        except ApiError:
-            return _UNKNOWN_ROUTE
-        return self._routes[match.method, match.path]
+    def on_abandoned(self, request: web.BaseRequest) -> None:
+        """Audit a disconnect, unless the request has reached `dispatch`, which audits it."""
+        if routes.BUFFERED_REQUEST not in request:
+            access.audit_disconnect(request[CONTEXT_KEY])
 
-    def _error_response(
-        self, request: web.BaseRequest, context: RequestContext, error: ApiError
+    async def finish(
+        self, request: web.BaseRequest, response: web.StreamResponse
     ) -> web.StreamResponse:
-        log_refusal(error.status, error.to_json())
-        self.counters.requests += 1
-        self.counters.errors += 1
-        return self.add_common_headers(self.format_error(request, error), context.request_id)
+        """Audit a request that has not reached a handler, or a stream that has failed to start."""
+        if "Upgrade" in request.headers and not response.prepared:
+            # After this header, the server can no longer recognize Vault's LIST method.
+            response.force_close()
+        if routes.BUFFERED_REQUEST in request or request[ROUTE_KEY].is_probe:
+            return response
+        context = request[CONTEXT_KEY]
+        if (durable := access.audit_request(context, response.status)) is not None:
+            try:
+                await access.wait_for_audit(context, durable, response.status)
+            except ApiError as e:
+                log_refusal(e.status, e.to_json())
+                return self.format_error(request, e)
+        return response
 
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         """Format an error, in the style of the route's compatibility dialect if it has one."""
@@ -308,9 +263,9 @@ class SecureApi(Api):
         result = context.dialect.format_error(context, error)
         return make_response(result.body, result.status, result.headers, result.content_type)
 
-    async def _stream(self, route: Route, request: web.BaseRequest) -> web.StreamResponse:
+    async def open_stream(self, route: Route, request: web.BaseRequest) -> web.StreamResponse:
+        """Run a stream's handler, or relay the stream from the primary."""
         context = request[CONTEXT_KEY]
-        context.request_id = request[routes.REQUEST_ID]
         request[routes.COMMON_HEADERS] += context.peer_headers()
         try:
             if context.principal.uses_left >= 0:
@@ -334,5 +289,26 @@ def _may_have_unknown_outcome(result: Response | ApiError) -> bool:
 async def _handle_limited_token(route: Route, context: RequestContext) -> Response:
     """Consume one use of the token, then run the handler."""
     await access.consume_token_use(context)
-    result = cast("Handler", route.handler)(context)
+    result = _call_handler(route, context)
     return result if isinstance(result, Response) else await result
+
+
+def _call_handler(route: Route, context: RequestContext) -> Response | Awaitable[Response]:
+    """Run the handler. If a read has to wait, check its access again before the response.
+
+    A write needs no such check, because `operations.submit_write` has it checked during planning.
+    """
+    result = cast("Handler", route.handler)(context)
+    if isinstance(result, Response) or route.is_write or route.is_probe:
+        return result
+    return _finish_read(context, result)
+
+
+async def _finish_read(context: RequestContext, pending: Awaitable[Response]) -> Response:
+    try:
+        response = await pending
+    except Exception:
+        access.reauthorize(context)  # An error such as a 404 reveals data too.
+        raise
+    access.reauthorize(context)
+    return response

@@ -10,10 +10,10 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.api.pipeline.forwarding import is_always_forwarded
 from secure_store.api.pipeline.request import RequestContext
-from secure_store.api.reference.openapi import Route
 from secure_store.api.service import Availability
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.health import not_ready
+from secure_store.vendor.nodekit.http.routes import Route
 
 
 def admit(route: Route, context: RequestContext) -> None:
@@ -26,7 +26,7 @@ def admit(route: Route, context: RequestContext) -> None:
     availability = context.service.routing.availability()
     if availability is Availability.EMPTY and not _expects_cluster(route, context):
         availability = Availability.SERVING  # A single node starts its cluster at the first write.
-    if not route.is_public:
+    if route.permission is not None:
         try:
             access.authenticate(context)
         except ApiError as e:

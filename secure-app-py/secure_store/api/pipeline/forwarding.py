@@ -21,9 +21,8 @@ from aiohttp import web
 
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
-from secure_store.api.reference.openapi import Route
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError
-from secure_store.vendor.nodekit.http.routes import COMMON_HEADERS
+from secure_store.vendor.nodekit.http.routes import COMMON_HEADERS, Route
 from secure_store.vendor.nodekit.peers.forwarding import FORWARD_HEADER, FORWARDED_TO_HEADER
 
 _FORWARDED = re.compile(r'for="([!#-~]{0,64})";mac=([0-9a-f]{64})')
@@ -60,8 +59,8 @@ def restore_caller(context: RequestContext) -> None:
 
 
 def is_always_forwarded(route: Route) -> bool:
-    """Return whether the route is Terraform's, which knows one address and follows no 421."""
-    return route.path.startswith("/terraform/")
+    """Return whether a replica forwards the route's requests regardless of their headers."""
+    return route.dialect is not None and route.dialect.is_always_forwarded
 
 
 def should_forward(route: Route, context: RequestContext, error: ApiError) -> bool:

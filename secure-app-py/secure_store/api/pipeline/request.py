@@ -112,6 +112,8 @@ class Dialect:
 
     token: Callable[[Mapping[str, str]], str]  # Extracts the token, or returns "".
     format_error: Callable[[RequestContext, ApiError], Response]
+    # Whether the product knows only one address and follows no 421, as is true of Terraform.
+    is_always_forwarded: bool = False
 
 
 # A handler returns a response directly or is a coroutine function.

@@ -1,19 +1,18 @@
-"""The `Route` type, and the OpenAPI document that is generated from the route table."""
+"""The definition of a documented route, and the OpenAPI document of the route table."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, cast
 
 import msgspec
 
 from secure_store import __version__
-from secure_store.api.pipeline.request import Dialect, Handler, Stream
+from secure_store.api.pipeline.request import Handler, Stream
 from secure_store.api.reference import descriptions
 from secure_store.api.reference.responses import Problem, Refusal
-from secure_store.vendor.nodekit.http import routes as nodekit_routes
 from secure_store.vendor.nodekit.http.openapi import openapi_document
+from secure_store.vendor.nodekit.http.routes import Route
 
 # See policy.check_role_name.
 ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}
@@ -45,78 +44,72 @@ _HEADERS = {
 _COMMON_STATUSES = (400, 401, 403, 421, 429, 503)  # A replica sends 421 to tokens with a use limit.
 
 
-@dataclass(frozen=True, slots=True)
-class Route:
-    """An HTTP route with its handler, its documentation and its audit settings."""
+def define_route(
+    method: str,
+    path: str,
+    handler: Handler | Stream,
+    summary: str = "",
+    *,
+    body: type[msgspec.Struct] | None = None,
+    response: type[msgspec.Struct] | None = None,
+    error_statuses: tuple[int, ...] = (),
+    media_types: tuple[str, ...] = ("application/json",),
+    headers: tuple[str, ...] = (),
+    is_public: bool = False,
+    action: str = "",
+    **attributes: Any,
+) -> Route:
+    """Return a route for `SecureApi`, with the statuses and headers that all routes share.
 
-    method: str
-    path: str
-    handler: Handler | Stream
-    summary: str
-    body: type[msgspec.Struct] | None = None
-    query: type[msgspec.Struct] | None = None
-    response: type[msgspec.Struct] | None = None  # The JSON body of a 200.
-    error_statuses: tuple[int, ...] = ()  # In addition to the statuses common to all routes.
-    media_types: tuple[str, ...] = ("application/json",)
-    headers: tuple[str, ...] = ()  # Headers that a 200 may have.
-    is_public: bool = False  # No token is required.
-    is_probe: bool = False  # Requests are not audited.
-    is_write: bool = False  # The audit entry is durable before the response.
-    # The route describes or administers the node that receives the request. It works without
-    # current data, and is not forwarded by default, which would silently act on the wrong node. It
-    # causes a 421 only if the token has a use limit.
-    is_node_specific: bool = False
-    needs_data: bool = True  # If false, the route also works without current data.
-    action: str = ""  # The audit action. It defaults to the handler's name.
-    streams: bool = False  # The handler also takes the aiohttp request and returns its response.
-    dialect: Dialect | None = None  # Set for routes that emulate another product's API.
-    max_body_bytes: int = 0  # A body of this size is accepted even if --max_body_bytes is lower.
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "action", self.action or self.handler.__name__)
+    Args:
+        method: The HTTP method.
+        path: See `Route.path`.
+        handler: The handler, to which `SecureApi` passes a `RequestContext`.
+        summary: A one-line description, or "" if the OpenAPI document omits the route.
+        body: The type of the request body.
+        response: The type of the JSON body of a 200.
+        error_statuses: The route's own statuses.
+        media_types: The media types of a 200.
+        headers: The headers that a 200 may have.
+        is_public: Whether no token is required. Otherwise, the handler checks the permissions.
+        action: The audit action. It defaults to the handler's name.
+        **attributes: Further attributes of `Route`.
+    """
+    action = action or handler.__name__
+    common = (400,) if is_public else _COMMON_STATUSES
+    statuses = sorted({200, *common, *((413,) if body else ()), *error_statuses})
+    by_status = {**_HEADERS, 200: dict.fromkeys(headers, False)}
+    return Route(
+        method,
+        path,
+        cast("Any", handler),
+        summary,
+        permission=None if is_public else "read",
+        action=action,
+        description=summary and descriptions.OPERATIONS[action],
+        body=body,
+        body_example=descriptions.BODY_EXAMPLES.get(action),
+        path_params=descriptions.PATH_PARAMETERS,
+        path_param_schema=ROLE_SCHEMA,
+        response_types=(response,) if response else (),
+        responses={status: _STATUS_DESCRIPTIONS[status] for status in statuses},
+        response_headers={s: {"X-Request-Id": True, **by_status.get(s, {})} for s in statuses},
+        media_type=media_types[0],
+        other_media_types=media_types[1:],
+        **attributes,
+    )
 
 
 def build_document(routes: Sequence[Route], title: str) -> bytes:
     """Return the OpenAPI 3.1 document as JSON."""
-    spec = openapi_document(
-        [_to_nodekit_route(route) for route in routes], title, __version__, Refusal, Problem
-    )
+    spec = openapi_document(routes, title, __version__, Refusal, Problem)
     spec["info"]["description"] = descriptions.OVERVIEW
     spec["security"] = [{"bearer": []}]
     for route in routes:
         operation = spec["paths"][route.path][route.method.lower()]
-        if route.is_public:
+        if route.permission is None:
             operation["security"] = []
         if route.body is not None:  # A missing body counts as `{}`.
             fields = msgspec.structs.fields(route.body)
             operation["requestBody"]["required"] = any(field.required for field in fields)
     return msgspec.json.encode(spec)
-
-
-def _to_nodekit_route(route: Route) -> nodekit_routes.Route:
-    responses = {status: _STATUS_DESCRIPTIONS[status] for status in statuses(route)}
-    headers = {**_HEADERS, 200: dict.fromkeys(route.headers, False)}
-    return nodekit_routes.Route(
-        route.method,
-        route.path,
-        cast("Any", route.handler),
-        route.summary,
-        description=descriptions.OPERATIONS[route.action],
-        body_example=descriptions.BODY_EXAMPLES.get(route.action),
-        path_params=descriptions.PATH_PARAMETERS,
-        body=route.body,
-        query=route.query,
-        response_types=(route.response,) if route.response else (),
-        responses=responses,
-        response_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in responses},
-        media_type=route.media_types[0],
-        other_media_types=route.media_types[1:],
-        path_param_schema=ROLE_SCHEMA,
-    )
-
-
-def statuses(route: Route) -> list[int]:
-    """Return every status that the route may respond with, except 500."""
-    common = (400,) if route.is_public else _COMMON_STATUSES
-    with_body = (413,) if route.body is not None else ()
-    return sorted({200, *common, *with_body, *route.error_statuses})

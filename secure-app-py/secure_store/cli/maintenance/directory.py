@@ -24,6 +24,7 @@ from secure_store.vendor.nodekit.lifecycle import doctor
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from secure_store.vendor.nodekit.lifecycle.record import read_record
+from secure_store.vendor.nodekit.system import remedies
 from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError, is_in_use
 from secure_store.witness.directory import inspect_witness
 from secure_store.witness.record_file import has_record
@@ -127,7 +128,21 @@ class DirectoryDoctor:
                 loss = _describe_loss(
                     accepted_loss.salvage_copy(copy / "store.db", keyring, marker.state)
                 )
-        return doctor.Findings(replace(inspection, problem=problem), self._member(), loss)
+        next_step = self._describe_repair() if inspection.condition is Condition.DAMAGED else ""
+        return doctor.Findings(
+            replace(inspection, problem=problem), self._member(), loss, next_step
+        )
+
+    def _describe_repair(self) -> str:
+        flags = "--data_dir", self._data_dir, *self._node.key_flags()
+        command = remedies.command("doctor", "--accept_data_loss", *flags)
+        last_resort = (
+            f"run {command}" if (self._data_dir / "store.db").exists() else "restore a backup"
+        )
+        return (
+            "Put the missing or original files back, or start the node while its peers are "
+            f"running, which repairs it. If no other copy exists, {last_resort}."
+        )
 
     def _salvage(self) -> str:
         data_dir, keyring = self._node.open()

@@ -13,7 +13,7 @@ from secure_store.core.replication.effects import Effects, LookUp
 from secure_store.core.replication.lease import request_replica_lease, withdraw_replica
 from secure_store.core.replication.log_shipping import start_catchup, start_snapshot
 from secure_store.core.replication.messages import (
-    FOREIGN_CLUSTER,
+    Conflict,
     Hello,
     Mode,
     TailRequest,
@@ -63,7 +63,7 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
         end_session(state, effects, "the peer is of a higher epoch")
         return
     if message.cluster_id not in ("", state.desired.cluster_id):
-        mark_incompatible(state, effects, FOREIGN_CLUSTER)
+        mark_incompatible(state, effects, Conflict.FOREIGN_CLUSTER)
         return
     if state.desired.failover_armed and _is_another_replica(state, message):
         # The previous replica could still take over, and would lack what only this one receives.
@@ -96,7 +96,7 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
             send(state, effects, TailRequest(state.last), now_ms)
         else:
             # The replica has records of this epoch that the primary lacks.
-            mark_incompatible(state, effects, "Primary holds less than its replica")
+            mark_incompatible(state, effects, Conflict.PRIMARY_BEHIND)
     elif replica_last.seq == 0:
         start_catchup(state, effects, replica_last, now_ms)
     elif replica_last.seq in state.recent:

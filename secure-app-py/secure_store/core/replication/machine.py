@@ -46,8 +46,8 @@ from secure_store.core.replication.effects import (
     WritesPlanned,
 )
 from secure_store.core.replication.messages import (
-    FOREIGN_CLUSTER,
     Ack,
+    Conflict,
     HandoverAck,
     HandoverReady,
     HandoverRejected,
@@ -367,7 +367,7 @@ def _on_message_as_primary(
         case Welcome():
             handshake.on_welcome(state, effects, message, now_ms)
         case Reject(reason, epoch):
-            if epoch > state.desired.epoch and reason != FOREIGN_CLUSTER:
+            if epoch > state.desired.epoch and reason is not Conflict.FOREIGN_CLUSTER:
                 demote(state, effects, epoch)
                 end_session(state, effects, "replaced")
             else:

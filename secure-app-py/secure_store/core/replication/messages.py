@@ -6,7 +6,7 @@ new handshake.
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Annotated
 
 import msgspec
@@ -16,7 +16,6 @@ from secure_store.core.replication.records import Position, Record
 
 DISK_FULL = "Disk full"  # The error sent to clients, and by a replica to its primary.
 DISK_SLOW = "Disk slow or hung"  # Sent to the other node.
-FOREIGN_CLUSTER = "Replica belongs to another cluster"  # Sent to the other node and to clients.
 
 Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
 Name = Annotated[str, Meta(max_length=256)]
@@ -61,10 +60,19 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     log_id: Name  # See `PairState.log_id`.
 
 
+class Conflict(StrEnum):
+    """The reasons for a `Reject`. The values are sent to the other node and to clients."""
+
+    FOREIGN_CLUSTER = "Replica belongs to another cluster"
+    REPLACED = "Another primary has taken over"
+    TWO_PRIMARIES = "Both nodes are primary of one epoch"
+    PRIMARY_BEHIND = "Primary holds less than its replica"
+
+
 class Reject(msgspec.Struct, frozen=True, tag="refuse"):
     """Replica to primary: rejects a `Hello`."""
 
-    reason: Annotated[str, Meta(max_length=512)]
+    reason: Conflict
     epoch: Seq  # The sender's epoch. If it is higher, the primary has been replaced.
 
 

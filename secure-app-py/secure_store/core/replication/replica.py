@@ -15,8 +15,8 @@ from secure_store.core.replication.effects import (
     StageRows,
 )
 from secure_store.core.replication.messages import (
-    FOREIGN_CLUSTER,
     Ack,
+    Conflict,
     HandoverAck,
     HandoverReady,
     HandoverRequest,
@@ -66,16 +66,16 @@ def on_hello(state: PairState, effects: Effects, link: int, hello: Hello, now_ms
         effects.close.append((link, "busy changing roles"))  # The peer reconnects shortly.
         return
     if desired.cluster_id not in ("", hello.cluster_id) or not hello.cluster_id:
-        reject_hello(state, effects, link, FOREIGN_CLUSTER)
+        reject_hello(state, effects, link, Conflict.FOREIGN_CLUSTER)
     elif hello.epoch < desired.epoch:
-        reject_hello(state, effects, link, "Another primary has taken over")
+        reject_hello(state, effects, link, Conflict.REPLACED)
     elif desired.role is Role.PRIMARY and hello.epoch == desired.epoch:
-        reject_hello(state, effects, link, "Both nodes are primary of one epoch")
+        reject_hello(state, effects, link, Conflict.TWO_PRIMARIES)
     else:
         follow(state, effects, link, hello, now_ms)
 
 
-def reject_hello(state: PairState, effects: Effects, link: int, reason: str) -> None:
+def reject_hello(state: PairState, effects: Effects, link: int, reason: Conflict) -> None:
     """Send a `Reject` and close the link."""
     effects.send.append((link, Reject(reason, state.desired.epoch)))
     effects.close.append((link, reason))
@@ -266,8 +266,7 @@ def send_tail(
     if not records:
         # Only a rollback loses that many records. The rejection keeps the primary from claiming an
         # epoch.
-        reason = "Primary holds less than its replica"
-        send(state, effects, Reject(reason, state.desired.epoch), now_ms)
+        send(state, effects, Reject(Conflict.PRIMARY_BEHIND, state.desired.epoch), now_ms)
         end_session(state, effects, "The tail that was asked for is not kept")
         return
     size, count = 0, 0

@@ -10,7 +10,7 @@ import msgspec
 
 from secure_store.config import Config
 from secure_store.core.replication.effects import DurableState, Standing, StandingChanged
-from secure_store.core.replication.messages import FOREIGN_CLUSTER, Role
+from secure_store.core.replication.messages import Conflict, Role
 from secure_store.core.replication.pair import Phase
 from secure_store.core.replication.unverified_copy import OUTDATED
 from secure_store.node.engine import Engine
@@ -151,7 +151,7 @@ class Directory(DirectoryFacts):
         is_outdated = lifecycle.condition is Condition.OUTDATED
         if lifecycle.state is State.REFUSED:
             duplicate = find_duplicate(lifecycle.report(), lifecycle.running_peers())
-            suspension = DUPLICATE if duplicate else FOREIGN_CLUSTER
+            suspension = DUPLICATE if duplicate else Conflict.FOREIGN_CLUSTER
         elif is_outdated and lifecycle.state is State.WAITING:
             suspension = OUTDATED
         return Standing(suspension, is_outdated, is_new=lifecycle.state is State.BOOTSTRAPPING)

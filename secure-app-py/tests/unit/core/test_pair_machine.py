@@ -27,7 +27,14 @@ from secure_store.core.replication.effects import (
     WritesArrived,
     WritesPlanned,
 )
-from secure_store.core.replication.messages import HandoverReady, Hello, Mode, Reject, Role
+from secure_store.core.replication.messages import (
+    Conflict,
+    HandoverReady,
+    Hello,
+    Mode,
+    Reject,
+    Role,
+)
 from secure_store.core.replication.pair import Phase
 from secure_store.core.replication.records import EMPTY_LOG, Position, follows, next_record
 from store_support.invariants import check_node
@@ -333,7 +340,7 @@ def test_replica_of_another_cluster_blocks_writes() -> None:
     pair.sync()
     pair.feed("A", LinkUp(1, True, 0))
     pair.in_transit.clear()
-    pair.feed("A", Received(1, Reject("Replica belongs to another cluster", 1), 0))
+    pair.feed("A", Received(1, Reject(Conflict.FOREIGN_CLUSTER, 1), 0))
     pair.write(1)
     assert pair.results["A"][0].reason == "Replica belongs to another cluster"
 
