@@ -16,10 +16,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from secure_store.api.credentials.demo_tokens import demo_tokens_route
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.app import SecureApi
 from secure_store.api.reference.openapi import define_route
+from secure_store.api.routes import demo_tokens_route
 from secure_store.api.service import Availability
 from secure_store.config import Config, ConfigError, parse
 from secure_store.core.data.changes import Genesis, encode_changes

@@ -1,1 +1,16 @@
-"""The HTTP API: routes, authentication, request validation and audit logging."""
+"""The HTTP API: routes, authentication, request validation and audit logging.
+
+Read the modules in this order:
+
+```
+service.py         the interfaces that the handlers require of the node
+routes.py          the route table, and the handlers for status and health
+pipeline/          the steps around every handler
+schemas.py         request bodies and queries
+keys/              reading, writing and watching keys
+credentials/       tokens, AppRoles and login
+administration.py  policies, the audit log, promotion and key rotation
+events.py          the event stream
+reference/         route definitions and the OpenAPI document
+```
+"""

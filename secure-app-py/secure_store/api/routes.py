@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import nullcontext
 
 from aiohttp import web
@@ -38,6 +39,7 @@ from secure_store.api.schemas import (
     read_query,
 )
 from secure_store.vendor.nodekit.http import health
+from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, DOCS_HEADERS, StaticFiles
 
 _DASHBOARD_FILES = StaticFiles("secure_store.dashboard")
@@ -116,6 +118,22 @@ def dashboard(context: RequestContext) -> Response:
 def page_file(context: RequestContext) -> Response:
     """Return one of the dashboard's static files."""
     return _static_file(context.path_params["file"])
+
+
+def demo_tokens_route(tokens: Mapping[str, str]) -> Route:
+    """Return a public route that maps each active demo token to its role.
+
+    The demo tokens are published in the README and work only on a loopback address, so the route
+    reveals nothing. `tokens` must be empty if they are disabled.
+    """
+    return define_route(
+        "GET",
+        "/demo_tokens",
+        lambda _: json_response(dict(tokens)),
+        is_public=True,
+        is_probe=True,
+        action="demo_tokens",
+    )
 
 
 def _static_file(name: str) -> Response:

@@ -7,7 +7,7 @@ others, and `node/node.py` shows which class implements each.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from enum import Enum
 from pathlib import Path
@@ -19,13 +19,13 @@ import msgspec
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.keys.shared_reads import SharedReads
 from secure_store.api.keys.watch import WatchHub
-from secure_store.api.stored_state import StoredState
 from secure_store.core.access.limiter import AuthFailureLimiter
-from secure_store.core.access.policy import Verb
+from secure_store.core.access.policy import PolicySet, Verb
 from secure_store.core.access.policy_review import Policies
-from secure_store.core.access.tokens import Principal, RoleSets
+from secure_store.core.access.tokens import Principal, RoleSets, TokenSet
 from secure_store.core.data.changes import Change
 from secure_store.core.data.idempotency import ScopeHasher
+from secure_store.core.data.kv import KeyState
 from secure_store.core.data.plan import Write, WriteResult
 from secure_store.core.replication.effects import PromotionResult
 from secure_store.core.replication.lease import NO_LEASE
@@ -197,6 +197,23 @@ class Authorizer(Protocol):
 
     def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""
+
+
+class StoredState(Protocol):
+    """The result of all decided writes. No permissions are checked, so the caller must do so."""
+
+    tokens: TokenSet
+    policies: PolicySet
+    token_key: bytes | None  # None until the cluster is bootstrapped.
+
+    def state(self, key: str) -> KeyState | None:
+        """Return a key's versions and settings, or None if it was never written."""
+
+    def value(self, key: str, version: int) -> bytes | None:
+        """Return the JSON text of a version, even an unreadable one. Never send it to a client."""
+
+    def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
+        """Iterate over the keys with this prefix after `after`. Do not await while iterating."""
 
 
 class RoleMonitor(Protocol):

@@ -1,12 +1,14 @@
-"""The `secure-store` executable: client commands, node commands and admin commands."""
+"""The subcommands of `secure-store` and `main.py`: client, node and admin commands."""
 
 from __future__ import annotations
 
 import sys
+from pkgutil import resolve_name
+from typing import Any
 
 import click
 
-from secure_store.cli import admin, remote
+from secure_store.cli import remote
 from secure_store.cli.cluster import members, quorums
 from secure_store.cli.data import run, secrets, transfer
 from secure_store.cli.program import client_options, exit_on_error, main, run_or_exit
@@ -16,7 +18,71 @@ from secure_store.vendor.nodekit.system import process
 
 __all__ = ["main"]
 
-for _command in (*secrets.COMMANDS, run.run, transfer.import_, transfer.export, *admin.COMMANDS):
+
+class LazyCommand(click.Command):
+    """An entry of a command group that imports the real command only when it is used.
+
+    Listing the group's commands imports none of them.
+
+    Args:
+        name: The name of the command.
+        target: The real command in this package, as `module:attribute`.
+        short_help: The summary in the group's help.
+    """
+
+    def __init__(self, name: str, target: str, short_help: str) -> None:
+        super().__init__(name, short_help=short_help)
+        self._target = target
+
+    def make_context(
+        self,
+        info_name: str | None,
+        args: list[str],
+        parent: click.Context | None = None,
+        **extra: Any,
+    ) -> click.Context:
+        """Return the real command's context, through which the group then invokes that command."""
+        if parent is not None:
+            process.program = parent.find_root().command_path  # For messages and examples.
+        command: click.Command = resolve_name(f"secure_store.cli.{self._target}")
+        # An admin command normalizes its own flags, so it must not inherit the group's function.
+        return command.make_context(info_name, args, parent, token_normalize_func=str, **extra)
+
+
+ADMIN_COMMANDS = (
+    LazyCommand(
+        "approle", "access.approles:approle_group", "Manage AppRoles, with which machines log in."
+    ),
+    LazyCommand("audit", "maintenance.audit:audit_group", "Verify or archive an audit log."),
+    LazyCommand("backup", "maintenance.backup:backup_command", "Create or verify a backup."),
+    LazyCommand(
+        "cert", "maintenance.keys:cert_command", "Generate a self-signed certificate and its key."
+    ),
+    LazyCommand(
+        "doctor",
+        "maintenance.doctor:doctor_command",
+        "Check a node's stored data and configuration.",
+    ),
+    LazyCommand("init", "cluster.init:init_command", "Prepare the files for a new pair."),
+    LazyCommand("key", "maintenance.keys:key_group", "Generate a master key, or rotate keys."),
+    LazyCommand(
+        "login", "access.approles:login_command", "Log in with an AppRole, and print the new token."
+    ),
+    LazyCommand("policy", "access.policies:policy_group", "Show, change and test policies."),
+    LazyCommand("promote", "cluster.promote:promote_command", "Make a replica the primary."),
+    LazyCommand(
+        "quarantine",
+        "maintenance.quarantine:quarantine_command",
+        "Show the writes that were lost in a forced promotion.",
+    ),
+    LazyCommand(
+        "restore", "maintenance.backup:restore_command", "Restore a data directory from a backup."
+    ),
+    LazyCommand("token", "access.tokens:token_group", "Create, list, renew and revoke tokens."),
+)
+
+
+for _command in (*secrets.COMMANDS, run.run, transfer.import_, transfer.export, *ADMIN_COMMANDS):
     main.add_command(_command)
 main.add_command(members.members)
 

@@ -7,8 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from secure_store.cli import remote
-from secure_store.cli.cluster import dev_credentials
+from secure_store.cli import dev_credentials, remote
 from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
 from secure_store.config import DEFAULT_CERT, ConfigError

@@ -1,1 +1,20 @@
-"""The running node, which connects the core to storage, peers and the HTTP API."""
+"""The running node, which connects the core to storage, peers and the HTTP API.
+
+`server.serve` starts and stops it. `node.py` leads to the parts that are not listed here.
+
+Read the modules in this order:
+
+```
+node.py           the assembly of the parts
+engine.py         driving the state machine
+pending.py        requests that wait for the state machine
+authenticator.py  validating tokens
+authorizer.py     checking permissions
+key_reader.py     reads
+write_gate.py     the checks around a write
+audit_outbox.py   an audit entry for every decided write
+health.py         readiness, status and metrics
+disk_monitor.py   slow, full and damaged disks
+lifecycle/        whether the data directory may be used
+```
+"""

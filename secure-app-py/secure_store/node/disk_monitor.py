@@ -1,8 +1,8 @@
 """The node's view of its own disk: slow syncs, free space and damaged data.
 
 On each tick, the monitor passes a `DiskCondition` to the state machine, which decides whether the
-roles change (see `core/replication/step_down.py`). The monitor also starts the repair or the rescue of a
-running node, and the release of unused space.
+roles change (see `core/replication/step_down.py`). The monitor also starts the repair or the rescue
+of a running node, and the release of unused space.
 """
 
 from __future__ import annotations

@@ -60,12 +60,11 @@ from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
 from secure_store.node.static_roles import StaticRoles
 from secure_store.node.write_gate import WriteGate
-from secure_store.storage.access_digests import AccessDigests
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import commit_marker
 from secure_store.storage.integrity.scan import scan_database
-from secure_store.storage.static_access import AccessFiles
+from secure_store.storage.static_access import AccessDigests, AccessFiles
 from secure_store.storage.view import StoreView
 from secure_store.storage.writer.writer import Writer
 from secure_store.transport.forwarder import Forwarder

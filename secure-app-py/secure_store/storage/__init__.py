@@ -1,1 +1,18 @@
-"""Durable storage: the encrypted SQLite database, the keyring, the audit log and backups."""
+"""Durable storage: the encrypted SQLite database, the keyring, the audit log and backups.
+
+Read the modules in this order:
+
+```
+data_dir.py       ownership and locking
+keyring.py        the encryption keys
+database/         the log and the state tables
+writer/           committing to the database
+view.py           the in-memory view for reads and planning
+audit/            the audit log's files
+static_access.py  the tokens file and the policies file
+last_roles.py     the last roles of each static token
+integrity/        detecting and repairing damage
+backup.py         backups
+legacy/           old stored formats
+```
+"""

@@ -13,6 +13,7 @@ from secure_store.core.access.policy import PolicyError, Rule, check_role_name, 
 from secure_store.core.access.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
+from secure_store.vendor.nodekit.formats.digests import digest_entries
 from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod
 
 log = logging.getLogger(__name__)
@@ -171,3 +172,35 @@ def _check_private(path: Path) -> None:
         f"--tokens_file: {path} contains tokens and is readable by others: {suggest_chmod(path)}, "
         'or replace each "token" with its "sha256"'
     )
+
+
+class AccessDigests:
+    """The digests of the loaded contents. Files that mean the same have the same digest."""
+
+    def __init__(self, files: AccessFiles) -> None:
+        self._files = files
+        self._contents: object = None  # The contents from which `_digests` was computed.
+        self._digests: dict[str, bytes] = {}
+
+    def current(self) -> dict[str, bytes]:
+        """Return the digest of each file."""
+        tokens, policies = contents = self._files.tokens.value, self._files.policies.value
+        if contents != self._contents:
+            token_entries = (
+                (digest, token.name, set(token.roles)) for digest, token in tokens.by_digest.items()
+            )
+            role_entries = (
+                (
+                    role,
+                    digest_entries(
+                        (rule.pattern, verb, rule.effect) for rule in rules for verb in rule.verbs
+                    ),
+                )
+                for role, rules in (policies or {}).items()
+            )
+            self._contents = contents
+            self._digests = {
+                "tokens": digest_entries(token_entries),
+                "policies": b"" if policies is None else digest_entries(role_entries),
+            }
+        return self._digests

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import ipaddress
 import logging
 import ssl
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -32,7 +33,6 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
 from secure_store.config import Address, ConfigError, cert_command
-from secure_store.transport.hosts import covers
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
     load_certificate,
@@ -432,3 +432,20 @@ def key_problems(cert: Path, key: Path) -> list[str]:
 
 def _now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
+
+
+def covers(certificate_hosts: Sequence[str], host: str) -> bool:
+    """Return whether a certificate with these alternative names is valid for `host`."""
+    if is_ip_address(host):
+        return str(ipaddress.ip_address(host)) in certificate_hosts
+    name = host.lower()
+    return name in certificate_hosts or f"*.{name.partition('.')[2]}" in certificate_hosts
+
+
+def is_ip_address(host: str) -> bool:
+    """Return whether a host is an IP address and not a name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True

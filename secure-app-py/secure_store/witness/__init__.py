@@ -1,1 +1,4 @@
-"""The witness process, which lets a pair fail over automatically. See `core/replication/witness.py`."""
+"""The witness process, which lets a pair fail over automatically.
+
+Its rules are in `core/replication/witness.py`.
+"""

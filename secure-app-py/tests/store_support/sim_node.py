@@ -1,8 +1,9 @@
 """The harness that runs the replication state machine in the fast simulation of the core.
 
 It is not a model of the node, and does not test `node/`, `storage/` or `transport/`, which
-`simulated_pair.py` runs unmodified. It carries out the effects as `core/replication/effects.py` specifies, with
-opaque payloads, on a disk that loses unsynced data and a network that loses and reorders packets.
+`simulated_pair.py` runs unmodified. It carries out the effects as `core/replication/effects.py`
+specifies, with opaque payloads, on a disk that loses unsynced data and a network that loses and
+reorders packets.
 
 A log record is "decided" once it is committed and visible to reads. A "link" is the number by which
 the state machine identifies a connection.

@@ -1,1 +1,14 @@
-"""The credentials modules."""
+"""The handlers and operations for tokens and AppRoles, which the Vault API also uses.
+
+Read the modules in this order:
+
+```
+token_lifecycle.py   creating, renewing and revoking tokens
+tokens.py            the native token routes
+static_tokens.py     where a static token remains valid after a revocation
+adoption.py          moving credentials to another static token
+approle_registry.py  stored AppRoles and secret IDs
+login.py             exchanging a secret ID for a token
+approles.py          the native AppRole routes
+```
+"""

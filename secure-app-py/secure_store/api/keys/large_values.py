@@ -1,4 +1,7 @@
-"""Writing and reading large values without blocking the event loop. See `core/data/large_values.py`."""
+"""Writing and reading large values without blocking the event loop.
+
+`core/data/large_values.py` defines their stored form.
+"""
 
 from __future__ import annotations
 

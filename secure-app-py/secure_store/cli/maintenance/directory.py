@@ -134,8 +134,9 @@ class DirectoryDoctor:
         )
 
     def _describe_repair(self) -> str:
-        flags = "--data_dir", self._data_dir, *self._node.key_flags()
-        command = remedies.command("doctor", "--accept_data_loss", *flags)
+        command = remedies.command(
+            "doctor", "--accept_data_loss", "--data_dir", self._data_dir, *self._node.key_flags()
+        )
         last_resort = (
             f"run {command}" if (self._data_dir / "store.db").exists() else "restore a backup"
         )

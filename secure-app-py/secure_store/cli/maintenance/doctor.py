@@ -49,9 +49,8 @@ from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.storage.integrity.rollback import detect_rollback
 from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
 from secure_store.storage.static_access import describe_unusable_file, read_tokens_file
-from secure_store.transport.hosts import covers
 from secure_store.transport.link import PEER_NAME
-from secure_store.transport.tls import certificate_hosts, certificate_problems, key_problems
+from secure_store.transport.tls import certificate_hosts, certificate_problems, covers, key_problems
 from secure_store.vendor.nodekit.lifecycle.doctor import doctor_options
 from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 from secure_store.vendor.nodekit.peers.access_comparison import describe_difference

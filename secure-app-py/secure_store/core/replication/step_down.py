@@ -8,8 +8,8 @@ own. If that is fast, the replica requests an ordinary handover (see `handover.p
 are slow or full, the offer therefore has no effect.
 
 **A resignation.** A primary that has found its database unusable has set it aside, and restarts as
-an empty replica (see `storage/integrity/repair.py`). It does so only if the replica has every acknowledged
-write. It sends `Resign` until the other node has started a new epoch.
+an empty replica (see `storage/integrity/repair.py`). It does so only if the replica has every
+acknowledged write. It sends `Resign` until the other node has started a new epoch.
 """
 
 from __future__ import annotations

@@ -1,1 +1,18 @@
-"""The writer modules."""
+"""The single writer of the database.
+
+Read the modules in this order:
+
+```
+writer.py            the interface to the engine
+commit_scheduler.py  when transactions run, and on which thread
+transactions.py      the contents of a transaction
+writer_thread.py     slow work, and waiting for space
+backlog.py           decided records that are not applied yet
+saved_watermark.py   storing the audit log's progress
+reencryption.py      moving all rows to a new data key
+```
+"""
+
+from secure_store.vendor.nodekit.compat import forward_names
+
+__getattr__ = forward_names(f"{__name__}.writer")

@@ -7,12 +7,12 @@ from typing import Any, cast
 
 import pytest
 
-from secure_store import background
 from secure_store.core.data import kv
 from secure_store.core.data.plan import OperationFailedError, Write
 from secure_store.metrics import Metrics
 from secure_store.node import expiry
 from secure_store.node.expiry import ExpirySweeper
+from secure_store.vendor.nodekit.system import tasks
 
 
 class StubView:
@@ -51,7 +51,7 @@ class FlakyEngine:
 async def test_sweeper_retries_after_failed_write(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    monkeypatch.setattr(background, "MIN_RESTART_DELAY_S", 0.001)
+    monkeypatch.setattr(tasks, "MIN_RESTART_DELAY_S", 0.001)
     monkeypatch.setattr(expiry, "SWEEP_INTERVAL_S", 0.001)
     monkeypatch.setattr(expiry, "can_admit", lambda state, now_ms: True)
     view, metrics = StubView(), Metrics()

@@ -25,8 +25,7 @@ from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ENV_PREFIX, ConfigErr
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.storage.keyring import make_master_key
 from secure_store.storage.static_access import MIN_TOKEN_LENGTH
-from secure_store.transport.hosts import covers
-from secure_store.transport.tls import certificate_hosts, make_certificate, validity_problem
+from secure_store.transport.tls import certificate_hosts, covers, make_certificate, validity_problem
 from secure_store.vendor.nodekit.cli.dev_cluster import ContainerNode
 from secure_store.vendor.nodekit.cli.dev_container import NODE_ID
 from secure_store.vendor.nodekit.config.addresses import parse_address
