@@ -110,7 +110,7 @@ async def _change_policy(
     overrides = (
         [
             f"this policy overrides the role {role!r} in the policies file, so changes to that "
-            f"file have no effect on the role until you run `policy delete {role}`"
+            f"file have no effect on the role until you delete the policy"
         ]
         if isinstance(op, AddOp) and role in policies.file_roles
         else []

@@ -19,8 +19,8 @@ from functools import partial
 
 import msgspec
 
-from secure_store.api.events import EventHub, Subscriber
-from secure_store.api.service import AuditAccess, Authorizer, Health, KeyReader
+from secure_store.api.events import Subscriber
+from secure_store.api.service import Service
 from secure_store.core.data.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
 from secure_store.core.data.internal_keys import INTERNAL_PREFIX
 from secure_store.transport.peer_proxy import PeerProxy
@@ -50,23 +50,9 @@ def _is_scrape(line: bytes) -> bool:
 class DashboardFeed:
     """The publisher of dashboard events."""
 
-    def __init__(
-        self,
-        node_id: str,
-        events: EventHub,
-        *,
-        health: Health,
-        authorizer: Authorizer,
-        reader: KeyReader,
-        audit_access: AuditAccess,
-        peer_proxy: PeerProxy,
-    ) -> None:
-        self._node_id = node_id
-        self._events = events
-        self._health = health
-        self._authorizer = authorizer
-        self._reader = reader
-        self._audit_access = audit_access
+    def __init__(self, service: Service, peer_proxy: PeerProxy) -> None:
+        self._service = service
+        self._events = service.events
         self._peer_proxy = peer_proxy
         self._changed_keys: dict[str, None] = {}  # Used as an ordered set.
         self._push_task: asyncio.Task[None] | None = None
@@ -74,7 +60,7 @@ class DashboardFeed:
     def on_subscribe(self, subscriber: Subscriber) -> None:
         """Send the initial state to a new subscriber, and start pushing updates."""
         if subscriber.has_requested("state"):
-            subscriber.send_event("state", self._health.status())
+            subscriber.send_event("state", self._service.health.status())
         if self._push_task is None or self._push_task.done():
             self._push_task = start_restarting("dashboard updates", self._push_loop)
 
@@ -116,7 +102,7 @@ class DashboardFeed:
             await asyncio.sleep(PUSH_INTERVAL_S)
             push_count = (push_count + 1) % PUSHES_PER_STATE
             if push_count == 0 and (subscribers := self._events.subscribers_of("state")):
-                status = self._health.status()
+                status = self._service.health.status()
                 for subscriber in subscribers:
                     subscriber.send_event("state", status)
             self._push_keys()
@@ -132,13 +118,13 @@ class DashboardFeed:
             visible = {
                 key: exists
                 for key, exists in existence.items()
-                if self._authorizer.allows(subscriber.principal, "list", key)
+                if self._service.authorizer.allows(subscriber.principal, "list", key)
             }
             if visible or has_more:
                 subscriber.send_event("keys", {"there": visible, "more": has_more})
 
     def _exists(self, key: str) -> bool:
-        versions = self._reader.history(key) or ()
+        versions = self._service.reader.history(key) or ()
         return any(version.readable for version in versions[-1:])
 
     async def _read_earlier(self, last_seq: int, count: int) -> list[msgspec.Raw]:
@@ -146,16 +132,16 @@ class DashboardFeed:
         limit = min(last_seq, MAX_EARLIER_LINES)
         if not (count and limit):
             return []
-        lines = await self._audit_access.entries(last_seq - limit, limit)
+        lines = await self._service.audit_access.entries(last_seq - limit, limit)
         return [msgspec.Raw(line) for line in lines if not _is_scrape(line)][-count:]
 
     async def _push_audit_lines(self) -> None:
-        newest_seq = self._audit_access.durable_seq
+        newest_seq = self._service.audit_access.durable_seq
         subscribers = [
             subscriber
             for subscriber in self._events.subscribers_of("lines")
             if subscriber.line_seq < newest_seq
-            and self._authorizer.allows(subscriber.principal, "audit", "audit")
+            and self._service.authorizer.allows(subscriber.principal, "audit", "audit")
         ]
         if not subscribers:
             return
@@ -163,7 +149,7 @@ class DashboardFeed:
         after_seq = max(
             0, min(subscriber.line_seq for subscriber in subscribers), newest_seq - MAX_LINES
         )
-        raw_lines = await self._audit_access.entries(after_seq, MAX_LINES)
+        raw_lines = await self._service.audit_access.entries(after_seq, MAX_LINES)
         earlier_lines = []
         if any(subscriber.line_seq < 0 for subscriber in subscribers):
             # The dashboard hides scrapes, which may be all the recent entries of an idle store.
@@ -176,6 +162,6 @@ class DashboardFeed:
             # `line_seq` is -1 for a new subscriber, which has missed nothing.
             missed = 0 if subscriber.line_seq < 0 else max(0, after_seq - subscriber.line_seq)
             subscriber.send_event(
-                "lines", {"node": self._node_id, "entries": entries, "missed": missed}
+                "lines", {"node": self._service.node_id, "entries": entries, "missed": missed}
             )
             subscriber.line_seq = max(lines[-1][0] if lines else newest_seq, subscriber.line_seq)

@@ -80,7 +80,7 @@ class Health:
             partial(_certificate_expiry, tls, witness_tls),
             lambda: directory.lifecycle.state,
         )
-        self._quota_monitor = quota_monitor.QuotaMonitor()
+        self._quota_monitor = quota_monitor.QuotaMonitor(routing.primary_command)
         self._failover_monitor: FailoverMonitor | None = None  # None without a witness.
         if engine.witness_link is not None:
             self._failover_monitor = FailoverMonitor(
@@ -105,6 +105,8 @@ class Health:
         reason = self._directory.not_ready_reason() or status.not_ready_reason(
             self._engine.state, self._audit.unavailable_reason()
         )
+        if reason and self._engine.state.conflict_reason and not self._directory.lifecycle.reason:
+            reason += self._config.fresh_start
         return reason or (DISK_FULL if self._writes.is_disk_full() else None)
 
     def rejects_links(self) -> bool:

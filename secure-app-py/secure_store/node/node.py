@@ -191,7 +191,7 @@ class StoreNode:
         self.disk = DiskMonitor(config, engine, directory.lifecycle, self.writes, audit, outcome)
         self.directory = OpenDirectory(directory, engine, self.disk.files)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
-        self.role_monitor = RoleMonitor(config, self, access_files)
+        self.role_monitor = RoleMonitor(self, access_files, self.routing.primary_command)
         self._master_key_monitor = MasterKeyMonitor(config, keyring)
         self.health = Health(
             config,
@@ -213,15 +213,7 @@ class StoreNode:
             watches=self.watches,
             report_event=self.report_event,
         )
-        self.dashboard = DashboardFeed(
-            config.node_id,
-            self.events,
-            health=self.health,
-            authorizer=self.authorizer,
-            reader=self.reader,
-            audit_access=self.audit_access,
-            peer_proxy=self.peer_proxy,
-        )
+        self.dashboard = DashboardFeed(self, self.peer_proxy)
 
         # A witness can elect this node within seconds, so the background scan would be too late.
         # A primary that is continuing alone is not elected, and clients are waiting for its start.

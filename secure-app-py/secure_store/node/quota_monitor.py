@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from secure_store.core.access import token_quotas
 from secure_store.core.access.tokens import TokenSet
@@ -38,7 +39,8 @@ def _near_limit(tokens: TokenSet) -> dict[str, tuple[int, int]]:
 class QuotaMonitor:
     """The source of the log's warnings about token limits."""
 
-    def __init__(self) -> None:
+    def __init__(self, command: Callable[..., str]) -> None:
+        self._command = command  # See `Routing.primary_command`.
         self._logged_ms: dict[str, int] = {}  # The time of each owner's recent warning.
 
     def tick(self, tokens: TokenSet, now_ms: int) -> None:
@@ -51,6 +53,7 @@ class QuotaMonitor:
         for owner, (count, limit) in _near_limit(tokens).items():
             if owner not in self._logged_ms:
                 self._logged_ms[owner] = now_ms
-                is_table = owner == _WHOLE_STORE
-                remedy = token_quotas.TABLE_REMEDY if is_table else token_quotas.owner_remedy(owner)
+                remedy = token_quotas.describe_remedy(
+                    None if owner == _WHOLE_STORE else owner, self._command
+                )
                 log.warning("%s has %d of at most %d tokens: %s", owner, count, limit, remedy)

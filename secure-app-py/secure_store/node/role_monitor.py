@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain, islice
 
 from secure_store.api.credentials import approle_registry
 from secure_store.api.service import Availability, Service
-from secure_store.config import Config
 from secure_store.core.access.policy import BUILT_IN_ROLES
 from secure_store.core.access.policy_review import Policies, review_change
 from secure_store.storage.static_access import AccessFiles
@@ -29,8 +28,8 @@ UNDEFINED_WARNING = "The tokens file names a role that does not exist. See this 
 class RoleMonitor:
     """The comparison of the access files with the stored policies and credentials."""
 
-    def __init__(self, config: Config, service: Service, files: AccessFiles) -> None:
-        self._config = config
+    def __init__(self, service: Service, files: AccessFiles, command: Callable[..., str]) -> None:
+        self._command = command  # See `Routing.primary_command`.
         self._service = service
         self._files = files
         self._file_roles = files.policies.value or {}  # As of the last check.
@@ -85,9 +84,7 @@ class RoleMonitor:
                 "it: remove that policy by running %s. To keep the policy instead, "
                 "restart this node without the role in the file",
                 role,
-                self._config.online_command(
-                    "policy", "delete", role, peer_url=self._service.routing.connected_primary_url()
-                ),
+                self._command("policy", "delete", role),
                 extra={"event": "role_overridden"},
             )
         before, after = (

@@ -73,6 +73,10 @@ class Routing:
         is_following = state.desired.role is Role.REPLICA and state.session is not None
         return state.desired.peer_url if is_following else ""
 
+    def primary_command(self, *arguments: str) -> str:
+        """Return the text of a command that sends a request to the primary."""
+        return self._config.online_command(*arguments, peer_url=self.connected_primary_url())
+
     def peer_url(self) -> str:
         """Return the URL at which this node reaches its peer, or "" if it knows no peer."""
         return self._state.desired.peer_url or self._config.replica or ""

@@ -2,8 +2,8 @@
 
 `master.key` contains 32 bytes in base64 and has mode 0600. `keyring.json` contains the other keys,
 each wrapped with AES-256-GCM under the master key, with its name as associated data. New rows are
-encrypted with the newest data key. Older keys remain available until `reencryption.py` has
-re-encrypted every row, so rotation needs no downtime.
+encrypted with the newest data key. Older keys remain available until
+`storage/writer/reencryption.py` has re-encrypted every row, so rotation needs no downtime.
 
 A new master key is supplied as the file `master.key.next`, never over the network. It is installed
 in these steps:

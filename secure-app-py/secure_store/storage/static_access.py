@@ -103,7 +103,7 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         names.add(entry.name)
         if not is_clear_name(entry.name):  # An error would stop a node that used to start.
             log.warning(
-                "%s: the name is empty or has spaces around it, so `token revoke` needs %r: add a "
+                "%s: the name is empty or has spaces around it, so a revocation needs %r: add a "
                 "token with another name, and retire this one",
                 label,
                 FILE_PREFIX + entry.name,

@@ -392,8 +392,8 @@ def _make_room(service: Service, approle: AppRole) -> list[str]:
     expired = [each.key for each in _all_secret_ids(service, approle) if each.has_expired(now_ms)]
     if not expired:
         remedy = (
-            "remove the unused ones with `secure-store approle destroy-secret-id`, and give new "
-            "ones a TTL or a use limit"
+            "remove the unused ones with the subcommand 'approle destroy-secret-id', and give "
+            "new ones a TTL or a use limit"
         )
         raise LimitExceededError(f"The AppRole has {MAX_SECRET_IDS} secret IDs already", remedy)
     return expired

@@ -8,6 +8,7 @@ for an administrator's tokens.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 
 from secure_store.core.data.changes import PutToken
 
@@ -21,28 +22,27 @@ WARNING_PERCENT = 80
 # A younger batch token never makes room, so a flood of logins cannot end the jobs that are running.
 MIN_EVICTION_AGE_MS = 3_600_000
 
-TABLE_REMEDY = (
-    "find the parents with the most tokens in `secure-store token list`, revoke their tokens with "
-    "`secure-store token revoke PARENT`, and give new tokens a shorter TTL"
-)
-
 
 def owner_limit(owner: str) -> int:
     """Return how many valid tokens an AppRole or a token may have."""
     return MAX_TOKENS_PER_APPROLE if owner.startswith(APPROLE_PREFIX) else MAX_TOKENS_PER_OWNER
 
 
-def owner_remedy(owner: str) -> str:
-    """Return the advice for an owner that has too many tokens."""
-    if owner.startswith(APPROLE_PREFIX):
-        return (
-            "lower the AppRole's token_ttl, and revoke its existing tokens with "
-            f"`secure-store token revoke {owner}`"
-        )
-    return (
-        "give child tokens a shorter TTL, and revoke the unused ones with "
-        "`secure-store token revoke ACCESSOR`"
-    )
+def describe_remedy(
+    owner: str | None,
+    command: Callable[..., str] = lambda *words: f"the subcommand {' '.join(words)!r}",
+) -> str:
+    """Return the advice for an owner that has too many tokens, or for the whole store (None).
+
+    `command` formats a subcommand. The default suits a response, because the node knows neither
+    the client's program nor its files.
+    """
+    if owner and owner.startswith(APPROLE_PREFIX):
+        revoke = command("token", "revoke", owner)
+        return f"lower the AppRole's token_ttl, and revoke its existing tokens by running {revoke}"
+    targets = "the unused children" if owner else "the parents with the most tokens"
+    listing = command("token", "list")
+    return f"give new tokens a shorter TTL, and revoke {targets}. To find them, run {listing}"
 
 
 class TokenQuotas:

@@ -34,7 +34,7 @@ def make_room(token: PutToken, tokens: TokenSet, now_ms: int) -> list[str]:
         if evicted := _oldest_batch_token(owner, token, tokens, now_ms):
             return evicted
         message = f"{owner} has {limit} tokens already"
-        raise LimitExceededError(message, token_quotas.owner_remedy(owner))
+        raise LimitExceededError(message, token_quotas.describe_remedy(owner))
     limit = token_quotas.MAX_QUOTA_TOKENS if owner else token_quotas.MAX_TOKENS
     if len(tokens.by_accessor) < limit:
         return []
@@ -45,7 +45,7 @@ def make_room(token: PutToken, tokens: TokenSet, now_ms: int) -> list[str]:
     largest_owner = max(quotas.batches, key=lambda name: len(quotas.batches[name]), default="")
     if evicted := _oldest_batch_token(largest_owner, token, tokens, now_ms):
         return evicted
-    raise LimitExceededError(f"There are {limit} tokens already", token_quotas.TABLE_REMEDY)
+    raise LimitExceededError(f"There are {limit} tokens already", token_quotas.describe_remedy(None))
 
 
 def _oldest_batch_token(owner: str, new: PutToken, tokens: TokenSet, now_ms: int) -> list[str]:

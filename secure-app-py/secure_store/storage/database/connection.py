@@ -11,7 +11,8 @@ an attacker cannot search for collisions. Hashing the nonce is enough, because o
 passes authentication with a given nonce.
 
 A change costs two row hashes, and a commit writes one extra row. The check at startup costs one
-hash per row and reads no values. While the node runs, `row_index.py` detects the same damage.
+hash per row and reads no values. While the node runs, `storage/integrity/row_index.py` detects the
+same damage.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The node's database: the replication log, state tables, snapshots and integrity checks.
 
-Only the writer (`writer.py`) modifies the database. Readers use their own connections.
+Only the writer (`storage/writer/writer.py`) modifies the database. Readers use their own
+connections.
 """
 
 from __future__ import annotations

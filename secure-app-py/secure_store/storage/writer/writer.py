@@ -17,7 +17,7 @@ background job exists, and during shutdown. The event loop owns it at all other 
 succeeds. To the state machine, this looks like a slow disk. Any other failure stops the node,
 because the contents of the disk are unknown after a failed fsync ("fsyncgate", 2018).
 
-**The commit marker** (`commit_marker.py`) is updated before a commit is reported.
+**The commit marker** (`storage/integrity/commit_marker.py`) is updated before a commit is reported.
 """
 
 from __future__ import annotations

@@ -151,11 +151,11 @@ def test_client_command_follows_click_conventions(
     assert result.stderr.startswith(message)
 
 
-def test_script_has_no_client_commands(run: Run) -> None:
-    for name in CLIENT_COMMANDS.split():
-        exit_code, _, stderr = run("main.py", f"{name} --help")
-        assert exit_code == 2
-        assert stderr.startswith(f"main.py: error: No such command '{name}'.")
+def test_script_has_every_command(run: Run) -> None:
+    for name in f"{CLIENT_COMMANDS} dev members".split():
+        exit_code, stdout, _ = run("main.py", f"{name} --help")
+        assert exit_code == 0
+        assert stdout.startswith(f"Usage: main.py {name} ")
 
 
 @pytest.mark.parametrize(
