@@ -65,6 +65,16 @@ def load_tokens(directory: Path) -> Tokens:
     return Tokens.load(file, "node")
 
 
+async def test_unknown_route_names_the_service() -> None:
+    async with serving(Api("mesi-cache", (), Counters())) as (_, port):
+        status, _, text = await send_request(port, "/produce")
+        body = json.loads(text)
+        assert (status, body["error"]) == (404, "Not found")
+        assert "mesi-cache" in body["detail"]
+        assert "/docs" in body["detail"]
+        assert (await send_request(port, "/produce?a=1&a=2"))[0] == 400
+
+
 async def test_common_routes() -> None:
     node, hub = FakeMonitoredNode(), EventHub()
     routes = health.with_common_routes(node, hub, STATIC_FILES, (), "A node", "1.2")

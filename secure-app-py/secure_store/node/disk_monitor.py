@@ -246,7 +246,7 @@ class DiskMonitor:
             if state.session is None:
                 return (
                     f"Repairing store.db: waiting for {peer_id}. If that node is lost or is being "
-                    f"repaired too, see docs/data-directories.md{self._config.fresh_start}."
+                    f"repaired too, see docs/data-directories.md{self._lifecycle.fresh_start}."
                 )
             if state.session.phase is Phase.INSTALLING:
                 return (

@@ -106,7 +106,7 @@ class Health:
             self._engine.state, self._audit.unavailable_reason()
         )
         if reason and self._engine.state.conflict_reason and not self._directory.lifecycle.reason:
-            reason += self._config.fresh_start
+            reason += self._directory.lifecycle.fresh_start
         return reason or (DISK_FULL if self._writes.is_disk_full() else None)
 
     def rejects_links(self) -> bool:

@@ -17,9 +17,14 @@ from secure_store.node.lifecycle.proof import Gap
 from secure_store.storage.static_access import DEMO_TOKENS
 from secure_store.transport.link import ReplicationLinks
 from secure_store.vendor.nodekit.lifecycle.facts import Reason
+from secure_store.vendor.nodekit.observability.health_log import STARTUP_GRACE_S
 from store_support.simulated_pair import SimulatedPair, simulated
 
 pytestmark = pytest.mark.sim
+
+
+async def drain_slowly(*_: object) -> bool:
+    return await asyncio.sleep(1, True)
 
 
 @simulated(is_started=False)
@@ -55,7 +60,7 @@ async def test_node_reports_copying_only_while_it_receives_data(pair: SimulatedP
         assert b.node.directory.lifecycle.reason is Reason.AWAITING_COPY
     with (
         mock.patch.object(engine, "MAX_FIRST_COPY_LOG_BYTES", 0),
-        mock.patch.object(ReplicationLinks, "drained", lambda *_: asyncio.sleep(1, True)),
+        mock.patch.object(ReplicationLinks, "drained", drain_slowly),
     ):
         a.node.links.dial(pair.url(b))
         await asyncio.sleep(1.5)
@@ -74,7 +79,7 @@ async def test_renamed_primary_names_its_earlier_id(
     a.flags["id"] = "renamed"
     for node in (a, b) if starts_first else (b, a):
         node.start()
-        await asyncio.sleep(10)
+        await asyncio.sleep(STARTUP_GRACE_S + 1)
     assert a.has_logged(f"--id={a.name} ")
     assert not b.has_logged("--id=")
 

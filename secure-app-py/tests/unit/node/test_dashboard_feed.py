@@ -47,15 +47,15 @@ class Dashboards:
 
     def __init__(self) -> None:
         self.node, self.hub = StubNode(), EventHub()
-        self.feed = DashboardFeed(
-            self.node.node_id,
-            self.hub,
+        service = Mock(
+            node_id=self.node.node_id,
+            events=self.hub,
             health=self.node,
             authorizer=self.node,
             reader=self.node,
             audit_access=self.node,
-            peer_proxy=Mock(),
         )
+        self.feed = DashboardFeed(service, Mock())
         self.received: list[tuple[Principal, str]] = []
 
     def open(self, principal: Principal) -> Subscriber:
