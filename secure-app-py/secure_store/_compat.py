@@ -12,11 +12,12 @@ _GROUPS = {
     ("api", "reference"): "descriptions openapi responses",
     ("cli", "access"): "approles credentials policies tokens",
     ("cli", "cluster"): "init members promote quorums",
-    ("cli", "data"): "environment folders foreign_formats run secret_files secrets transfer values",
+    ("cli", "client"): "environment folders foreign_formats run secret_files secrets "
+    "transfer values",
     ("cli", "maintenance"): "audit backup directory doctor keys quarantine",
     ("core", "access"): "limiter policy policy_review privilege_check token_quotas tokens "
     "watch_scope",
-    ("core", "data"): "changes cluster_clock idempotency internal_keys kv large_values "
+    ("core", "keyspace"): "changes cluster_clock idempotency internal_keys kv large_values "
     "plan token_capacity",
     ("core", "replication"): "admission commit effects failover handover handshake lease "
     "log_shipping machine messages pair primary records replica safety "

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from secure_store.core.access.policy import Effect, PolicySet, Verb, find_deciding_rule
 from secure_store.core.access.tokens import Principal, role_names
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace.changes import (
     Change,
     Destroy,
     MarkDeleted,

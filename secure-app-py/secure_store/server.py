@@ -22,8 +22,8 @@ from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import demo_tokens_route
 from secure_store.api.service import Availability
 from secure_store.config import Config, ConfigError, parse
-from secure_store.core.data.changes import Genesis, encode_changes
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.changes import Genesis, encode_changes
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication import machine
 from secure_store.core.replication.effects import Standing
 from secure_store.metrics import Metrics

@@ -31,8 +31,8 @@ from secure_store.core.access.policy import (
     find_deciding_rule,
     is_allowed,
 )
-from secure_store.core.data.changes import PutPolicy
-from secure_store.core.data.plan import AddOp, DeletePolicyOp, OperationFailedError
+from secure_store.core.keyspace.changes import PutPolicy
+from secure_store.core.keyspace.plan import AddOp, DeletePolicyOp, OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 _policy_decoder = msgspec.json.Decoder(PolicyBody)

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.core.access.policy import PolicyError, Rule, Verb, check_key, check_path
-from secure_store.core.data.plan import MAX_TXN_OPS
+from secure_store.core.keyspace.plan import MAX_TXN_OPS
 from secure_store.vendor.nodekit.formats import encoding, strict_json
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError

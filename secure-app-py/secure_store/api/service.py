@@ -23,10 +23,10 @@ from secure_store.core.access.limiter import AuthFailureLimiter
 from secure_store.core.access.policy import PolicySet, Verb
 from secure_store.core.access.policy_review import Policies
 from secure_store.core.access.tokens import Principal, RoleSets, TokenSet
-from secure_store.core.data.changes import Change
-from secure_store.core.data.idempotency import ScopeHasher
-from secure_store.core.data.kv import KeyState
-from secure_store.core.data.plan import Write, WriteResult
+from secure_store.core.keyspace.changes import Change
+from secure_store.core.keyspace.idempotency import ScopeHasher
+from secure_store.core.keyspace.kv import KeyState
+from secure_store.core.keyspace.plan import Write, WriteResult
 from secure_store.core.replication.effects import PromotionResult
 from secure_store.core.replication.lease import NO_LEASE
 from secure_store.core.replication.records import Position
@@ -271,7 +271,7 @@ class KeyReader(Protocol):
 
 
 class WriteGate(Protocol):
-    """The entry point of client writes. Its methods raise the errors of `core.data.plan`."""
+    """The entry point of client writes. Its methods raise the errors of `core.keyspace.plan`."""
 
     async def write(self, write: Write) -> WriteResult:
         """Perform a write and wait until it is decided."""

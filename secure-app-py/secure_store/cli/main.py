@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from secure_store.cli import remote
+from secure_store.cli.client import run, secrets, transfer
 from secure_store.cli.cluster import members, quorums
-from secure_store.cli.data import run, secrets, transfer
 from secure_store.cli.program import client_options, exit_on_error, main, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.vendor.nodekit.cli import commands

@@ -5,7 +5,7 @@ Nothing in this package performs I/O, reads a clock or generates random numbers.
 Read the modules in this order:
 
 ```
-data/          versioned keys, and turning a write into a log record
+keyspace/      versioned keys, and turning a write into a log record
 replication/   storing the records on both nodes, and changing the primary
 access/        policies and tokens
 audit.py       the audit log's HMAC chain

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.data.changes import AuditInfo, Change, decode_changes
+from secure_store.core.keyspace.changes import AuditInfo, Change, decode_changes
 from secure_store.core.replication.records import Position, Record
 from secure_store.storage.audit.audit_log import AuditLog
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 
 from secure_store.core.access.tokens import Principal, plain_hash, token_hash
-from secure_store.core.data.idempotency import ScopeHasher
+from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.replication.pair import PairState
 from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from secure_store import explain
-from secure_store.core.data import plan
-from secure_store.core.data.changes import Change, decode_changes, encode_changes
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace import plan
+from secure_store.core.keyspace.changes import Change, decode_changes, encode_changes
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication import machine
 from secure_store.core.replication.effects import (
     AppendLog,

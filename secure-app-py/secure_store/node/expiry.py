@@ -14,9 +14,9 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from secure_store.core.data.changes import AuditInfo
-from secure_store.core.data.kv import CorruptDataError
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.changes import AuditInfo
+from secure_store.core.keyspace.kv import CorruptDataError
+from secure_store.core.keyspace.plan import (
     ExpireOp,
     OperationFailedError,
     OutcomeUnknownError,

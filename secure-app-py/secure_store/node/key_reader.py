@@ -10,8 +10,8 @@ from secure_store.api.service import (
     VersionInfo,
 )
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data import kv, plan
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace import kv, plan
+from secure_store.core.keyspace.changes import (
     Change,
 )
 from secure_store.core.replication.pair import PairState

@@ -21,15 +21,15 @@ from secure_store.api.service import (
     PromotionRejectedError,
 )
 from secure_store.core.access.limiter import AuthFailureLimiter
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace.changes import (
     Change,
     PutPolicy,
     PutToken,
     PutValue,
     RevokeToken,
 )
-from secure_store.core.data.cluster_clock import ConservativeClock
-from secure_store.core.data.internal_keys import REMOVED_TOKENS_KEY
+from secure_store.core.keyspace.cluster_clock import ConservativeClock
+from secure_store.core.keyspace.internal_keys import REMOVED_TOKENS_KEY
 from secure_store.core.replication.effects import (
     DiskCondition,
     Effects,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from secure_store.core.data import plan
+from secure_store.core.keyspace import plan
 from secure_store.core.replication.effects import Effects, PromotionResult
 
 BARRIER_TIMEOUT_S = 1.5

@@ -15,9 +15,9 @@ import msgspec
 
 from secure_store.config import Config
 from secure_store.core.access.tokens import FILE_PREFIX, Principal, RoleSets, StaticTokens
-from secure_store.core.data.changes import AuditInfo
-from secure_store.core.data.internal_keys import REMOVED_TOKENS_KEY
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.changes import AuditInfo
+from secure_store.core.keyspace.internal_keys import REMOVED_TOKENS_KEY
+from secure_store.core.keyspace.plan import (
     OperationFailedError,
     OutcomeUnknownError,
     SetOp,

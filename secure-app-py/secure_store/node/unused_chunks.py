@@ -1,13 +1,18 @@
-"""Detection of large values whose chunks are no longer needed. See `core/data/large_values.py`."""
+"""Detection of the unused chunks of large values. See `core/keyspace/large_values.py`."""
 
 from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.data.internal_keys import UPLOADS_PREFIX
-from secure_store.core.data.kv import KeyState
-from secure_store.core.data.large_values import UPLOADING, chunks_prefix, parse_manifest, upload_key
-from secure_store.core.data.plan import DeleteOp, DestroyOp, Op
+from secure_store.core.keyspace.internal_keys import UPLOADS_PREFIX
+from secure_store.core.keyspace.kv import KeyState
+from secure_store.core.keyspace.large_values import (
+    UPLOADING,
+    chunks_prefix,
+    parse_manifest,
+    upload_key,
+)
+from secure_store.core.keyspace.plan import DeleteOp, DestroyOp, Op
 from secure_store.storage.view import StoreView
 
 UPLOAD_TIMEOUT_MS = 300_000  # An upload that is not committed by then counts as abandoned.

@@ -7,7 +7,7 @@ import time
 from math import ceil, inf
 from pathlib import Path
 
-from secure_store.core.data import plan
+from secure_store.core.keyspace import plan
 from secure_store.core.replication.messages import DISK_FULL
 from secure_store.metrics import Metrics
 from secure_store.node.engine import Engine

@@ -31,8 +31,8 @@ import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.data.internal_keys import FIRST_VALID_KEY
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.internal_keys import FIRST_VALID_KEY
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
 from secure_store.storage.audit.audit_files import read_tail

@@ -40,7 +40,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.config import ConfigError
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.formats.encoding import read_stripped
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage

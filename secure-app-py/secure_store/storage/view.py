@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from secure_store.core.access.policy import PolicySet, Rule
-from secure_store.core.data import kv
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.changes import (
     AuditInfo,
     CacheResponse,
     Change,
@@ -28,10 +28,10 @@ from secure_store.core.data.changes import (
     TokenChange,
     decode_changes,
 )
-from secure_store.core.data.idempotency import MAX_CACHED_RESPONSES
-from secure_store.core.data.internal_keys import FIRST_VALID_KEY
-from secure_store.core.data.kv import KeyState
-from secure_store.core.data.plan import CachedResponse
+from secure_store.core.keyspace.idempotency import MAX_CACHED_RESPONSES
+from secure_store.core.keyspace.internal_keys import FIRST_VALID_KEY
+from secure_store.core.keyspace.kv import KeyState
+from secure_store.core.keyspace.plan import CachedResponse
 from secure_store.core.replication.records import Position
 from secure_store.storage.database.database import Database
 

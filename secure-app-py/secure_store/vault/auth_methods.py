@@ -6,7 +6,7 @@ import msgspec
 
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
-from secure_store.core.data.internal_keys import APPROLES_PREFIX
+from secure_store.core.keyspace.internal_keys import APPROLES_PREFIX
 from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields, read_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 

@@ -23,8 +23,8 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.access.policy import Verb, has_irregular_segment
-from secure_store.core.data.internal_keys import MOUNTS_KEY
-from secure_store.core.data.plan import OperationFailedError, SetOp
+from secure_store.core.keyspace.internal_keys import MOUNTS_KEY
+from secure_store.core.keyspace.plan import OperationFailedError, SetOp
 from secure_store.vault.auth_methods import AUTH_METHODS
 from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields
 from secure_store.vendor.nodekit.http.errors import ApiError

@@ -33,9 +33,9 @@ from secure_store.api.schemas import (
     validate_prefix,
 )
 from secure_store.core.access.policy import Verb, has_irregular_segment
-from secure_store.core.data.changes import KeySettings
-from secure_store.core.data.kv import DEFAULT_MAX_VERSIONS, DEFAULT_SETTINGS, KeyState, Version
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.changes import KeySettings
+from secure_store.core.keyspace.kv import DEFAULT_MAX_VERSIONS, DEFAULT_SETTINGS, KeyState, Version
+from secure_store.core.keyspace.plan import (
     DeleteOp,
     DestroyOp,
     Op,

@@ -36,7 +36,7 @@ from secure_store.api.schemas import (
 )
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
+from secure_store.core.keyspace.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
 from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded

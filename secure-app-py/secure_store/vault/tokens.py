@@ -17,7 +17,7 @@ from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
 from secure_store.core.access.token_quotas import APPROLE_PREFIX
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.changes import PutToken
+from secure_store.core.keyspace.changes import PutToken
 from secure_store.vault.dialect import (
     Duration,
     NameList,

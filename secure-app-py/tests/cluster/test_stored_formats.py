@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.data.changes import KeySettings, decode_changes
-from secure_store.core.data.idempotency import ScopeHasher
+from secure_store.core.keyspace.changes import KeySettings, decode_changes
+from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.replication.effects import Repair
 from secure_store.storage.data_dir import is_copy
 from secure_store.storage.database.database import Database

@@ -8,8 +8,8 @@ import hmac
 import pytest
 from msgspec.structs import replace
 
-from secure_store.core.data.idempotency import GROUP_BYTES, ScopeHasher, ScopeHashes
-from secure_store.core.data.plan import Idempotency
+from secure_store.core.keyspace.idempotency import GROUP_BYTES, ScopeHasher, ScopeHashes
+from secure_store.core.keyspace.plan import Idempotency
 from secure_store.storage.writer.backlog import MAX_DELAY_S
 from store_support.simulated_pair import SimulatedPair, simulated
 

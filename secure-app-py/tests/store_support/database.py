@@ -6,7 +6,7 @@ from pathlib import Path
 
 from secure_store.core.access.policy import Rule
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace.changes import (
     Destroy,
     Genesis,
     MarkDeleted,

@@ -15,7 +15,7 @@ from typing import ClassVar
 
 from secure_store.cli.cluster.quorums import fetch_members, find_quorums
 from secure_store.config import ConfigError
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.database.row_tables import TABLES
 from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles

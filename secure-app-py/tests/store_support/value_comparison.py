@@ -10,7 +10,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from secure_store.cli.data.folders import read_folder
+from secure_store.cli.client.folders import read_folder
 from store_support.access_model import MAX_VERSIONS, Caller, Model, Version
 from store_support.simulated_host import Host
 from store_support.simulated_pair import Reply, SimulatedPair

@@ -7,7 +7,7 @@ import pytest
 from secure_store import explain
 from secure_store.core.access.policy import Effect, PolicySet, Rule, Verb
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.changes import PutValue
+from secure_store.core.keyspace.changes import PutValue
 
 USER = Principal("demo:user", ("user",))
 

@@ -20,8 +20,8 @@ from secure_store.api.reference.responses import TokensAdopted
 from secure_store.api.schemas import AdoptBody, read_json
 from secure_store.api.service import Service
 from secure_store.core.access.tokens import FILE_PREFIX, Adoption, Principal, role_names
-from secure_store.core.data.changes import PutToken
-from secure_store.core.data.plan import AdoptOp, CheckOp, DestroyOp, Op, SetOp
+from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.keyspace.plan import AdoptOp, CheckOp, DestroyOp, Op, SetOp
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 # A request stops adding credentials at this number, so that its record does not delay heartbeats.

@@ -30,8 +30,12 @@ from secure_store.api.service import Service
 from secure_store.core.access.policy import check_role_name
 from secure_store.core.access.token_quotas import APPROLE_PREFIX
 from secure_store.core.access.tokens import inherited_principal, role_names
-from secure_store.core.data.internal_keys import APPROLES_PREFIX, ROLE_IDS_PREFIX, SECRET_IDS_PREFIX
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.internal_keys import (
+    APPROLES_PREFIX,
+    ROLE_IDS_PREFIX,
+    SECRET_IDS_PREFIX,
+)
+from secure_store.core.keyspace.plan import (
     CheckOp,
     DestroyOp,
     Op,
@@ -39,7 +43,7 @@ from secure_store.core.data.plan import (
     RevokeOp,
     SetOp,
 )
-from secure_store.core.data.token_capacity import LimitExceededError
+from secure_store.core.keyspace.token_capacity import LimitExceededError
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 T = TypeVar("T")

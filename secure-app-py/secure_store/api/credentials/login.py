@@ -14,7 +14,7 @@ from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.plan import CheckOp, ConsumeOp, Op
+from secure_store.core.keyspace.plan import CheckOp, ConsumeOp, Op
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOO_MANY_LOGINS = "Too many login attempts"

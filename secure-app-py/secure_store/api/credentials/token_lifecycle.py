@@ -16,8 +16,8 @@ from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate
 from secure_store.core.access.policy import Effect, check_role_name, find_deciding_rule
 from secure_store.core.access.tokens import TOKEN_PREFIX, with_static_names
-from secure_store.core.data.changes import PutToken
-from secure_store.core.data.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
+from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.keyspace.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_limit
 

@@ -35,8 +35,8 @@ from secure_store.api.schemas import (
 from secure_store.api.service import Service
 from secure_store.core.access.policy import VERBS, Effect
 from secure_store.core.access.tokens import FILE_PREFIX, TOKEN_PREFIX, role_names
-from secure_store.core.data.changes import PutToken
-from secure_store.core.data.plan import OperationFailedError, RevokeOp
+from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.

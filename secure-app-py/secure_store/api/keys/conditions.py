@@ -7,7 +7,7 @@ import re
 from multidict import MultiMapping
 
 from secure_store.api.pipeline.request import RequestContext
-from secure_store.core.data.plan import Condition
+from secure_store.core.keyspace.plan import Condition
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 IF_MATCH, IF_NONE_MATCH = "If-Match", "If-None-Match"

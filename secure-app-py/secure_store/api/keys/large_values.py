@@ -1,6 +1,6 @@
 """Writing and reading large values without blocking the event loop.
 
-`core/data/large_values.py` defines their stored form.
+`core/keyspace/large_values.py` defines their stored form.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.api.pipeline.access import VALUE_REMOVED
 from secure_store.api.service import Service
-from secure_store.core.data.large_values import (
+from secure_store.core.keyspace.large_values import (
     UPLOADING,
     Manifest,
     chunks_prefix,
     parse_manifest,
     upload_key,
 )
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.plan import (
     CheckOp,
     Op,
     OperationFailedError,

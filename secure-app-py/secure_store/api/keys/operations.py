@@ -35,9 +35,9 @@ from secure_store.api.schemas import (
 )
 from secure_store.api.service import Service
 from secure_store.core.access.policy import Verb
-from secure_store.core.data.idempotency import strip_value
-from secure_store.core.data.large_values import MANIFEST_MARK
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.idempotency import strip_value
+from secure_store.core.keyspace.large_values import MANIFEST_MARK
+from secure_store.core.keyspace.plan import (
     CheckOp,
     DeleteOp,
     DestroyOp,

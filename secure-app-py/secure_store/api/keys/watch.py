@@ -20,7 +20,7 @@ from secure_store.api.events import Subscriber
 from secure_store.api.keys.watch_events import KeyEvent, create_events, format_event
 from secure_store.core.access.tokens import Principal
 from secure_store.core.access.watch_scope import UNRESTRICTED
-from secure_store.core.data.changes import Change
+from secure_store.core.keyspace.changes import Change
 from secure_store.core.replication.records import Position
 from secure_store.vendor.nodekit.http.events import Streams
 

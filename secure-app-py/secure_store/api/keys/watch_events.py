@@ -7,9 +7,9 @@ from functools import cached_property
 
 import msgspec
 
-from secure_store.core.data.changes import Change, Destroy, MarkDeleted, PutValue
-from secure_store.core.data.kv import KeyChange, Version
-from secure_store.core.data.large_values import MANIFEST_MARK
+from secure_store.core.keyspace.changes import Change, Destroy, MarkDeleted, PutValue
+from secure_store.core.keyspace.kv import KeyChange, Version
+from secure_store.core.keyspace.large_values import MANIFEST_MARK
 
 
 class KeyEvent:

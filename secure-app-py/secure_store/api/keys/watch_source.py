@@ -14,8 +14,8 @@ from secure_store.api.schemas import WatchQuery, read_query, validate_prefix
 from secure_store.api.service import Availability
 from secure_store.core.access.policy import CompiledRules
 from secure_store.core.access.watch_scope import UNRESTRICTED, compute_scope
-from secure_store.core.data import kv
-from secure_store.core.data.changes import Change, PutValue
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.changes import Change, PutValue
 from secure_store.core.replication.records import Position
 
 

@@ -17,8 +17,8 @@ from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
 from secure_store.api.service import Service
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.changes import AuditInfo
-from secure_store.core.data.plan import OperationFailedError, UseTokenOp, Write
+from secure_store.core.keyspace.changes import AuditInfo
+from secure_store.core.keyspace.plan import OperationFailedError, UseTokenOp, Write
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 REALM = 'Bearer realm="secure-store"'

@@ -10,8 +10,8 @@ from typing import Any
 from secure_store.api.pipeline.access import not_primary_error
 from secure_store.api.service import PromotionRejectedError, Service
 from secure_store.core.access.policy import PolicyError
-from secure_store.core.data import kv, plan
-from secure_store.core.data.token_capacity import LimitExceededError
+from secure_store.core.keyspace import kv, plan
+from secure_store.core.keyspace.token_capacity import LimitExceededError
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.sessions import SupersededError
 

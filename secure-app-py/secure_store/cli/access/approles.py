@@ -18,6 +18,7 @@ from secure_store.cli.access.credentials import (
     report_revocation,
     warn_about_roles,
 )
+from secure_store.cli.client.values import read_file
 from secure_store.cli.common import (
     SECRET_ID_VARIABLE,
     TOKEN_VARIABLE,
@@ -26,7 +27,6 @@ from secure_store.cli.common import (
     format_time,
     warn,
 )
-from secure_store.cli.data.values import read_file
 from secure_store.cli.parsing import Command, Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.client import NewSecretId, NotFound, SecureClient

@@ -36,7 +36,7 @@ from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import Refused, SecureClient, SecureError
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, https_url
 from secure_store.core.audit import VerifyCode, verify
-from secure_store.core.data.changes import PutToken
+from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
 from secure_store.node import master_key_monitor, role_monitor

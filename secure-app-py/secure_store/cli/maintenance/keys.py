@@ -21,7 +21,7 @@ from secure_store.cli.remote import (
 )
 from secure_store.client import SecureClient
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.data_dir import open_data_dir, stored_identity
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity.commit_marker import read_marker

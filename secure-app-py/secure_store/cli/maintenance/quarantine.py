@@ -16,8 +16,8 @@ from secure_store.cli.common import NodeOptions, echo, expand_path, node_options
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError
-from secure_store.core.data import kv
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.changes import (
     AuditInfo,
     CacheResponse,
     Change,
@@ -28,9 +28,9 @@ from secure_store.core.data.changes import (
     PutValue,
     decode_changes,
 )
-from secure_store.core.data.internal_keys import INTERNAL_PREFIX
-from secure_store.core.data.kv import CorruptDataError
-from secure_store.core.data.large_values import chunks_prefix, parse_manifest
+from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
+from secure_store.core.keyspace.kv import CorruptDataError
+from secure_store.core.keyspace.large_values import chunks_prefix, parse_manifest
 from secure_store.core.replication.records import Record
 from secure_store.storage.database.database import Database
 from secure_store.storage.view import StoreView

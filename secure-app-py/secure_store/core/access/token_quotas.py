@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 
-from secure_store.core.data.changes import PutToken
+from secure_store.core.keyspace.changes import PutToken
 
 APPROLE_PREFIX = "approle:"  # Starts the parent and the quota owner of a login's token.
 MAX_TOKENS = 100_000

@@ -27,7 +27,7 @@ EMPTY_LOG = Position()  # The position before the first record.
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """One entry of the replication log. `core/data/changes.py` defines the format of `payload`."""
+    """One entry of the replication log. `core/keyspace/changes.py` defines `payload`."""
 
     epoch: int
     seq: int

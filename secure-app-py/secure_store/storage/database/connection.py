@@ -26,7 +26,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.records import EMPTY_LOG, Position
 from secure_store.storage.integrity.row_index import RowIndex
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring

@@ -14,8 +14,8 @@ from pathlib import Path
 import msgspec
 
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.data.internal_keys import SECRET_IDS_PREFIX
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.internal_keys import SECRET_IDS_PREFIX
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.records import EMPTY_LOG, Position, Record, follows
 from secure_store.storage.database.connection import (

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import msgspec
 
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.data import kv
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.changes import (
     AuditInfo,
     CacheResponse,
     Change,
@@ -26,8 +26,8 @@ from secure_store.core.data.changes import (
     UseToken,
     decode_changes,
 )
-from secure_store.core.data.idempotency import strip_value
-from secure_store.core.data.kv import CorruptDataError, KeyState
+from secure_store.core.keyspace.idempotency import strip_value
+from secure_store.core.keyspace.kv import CorruptDataError, KeyState
 from secure_store.core.replication.records import EMPTY_LOG, Position, Record
 from secure_store.storage.database.connection import (
     HEADER_SQL,
@@ -136,7 +136,7 @@ class StateTables(Connection):
         return EMPTY_LOG if raw is None else _decode_position(raw)
 
     def agreed_ms(self, now_ms: int) -> int:
-        """Return the stored reading of the conservative clock (see `core/data/cluster_clock.py`).
+        """Return the stored reading of the `ConservativeClock`.
 
         If none is stored, return `now_ms` for a new database and 0 for an existing one.
         """

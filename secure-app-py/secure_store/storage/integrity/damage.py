@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.vendor.nodekit.lifecycle.disk.errors import SQLITE_ERRORS, indicates_damage
 
 DATABASE_ERRORS = (CorruptDataError, *SQLITE_ERRORS)

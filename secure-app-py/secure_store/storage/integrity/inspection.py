@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.data.changes import Destroy, MarkDeleted, PutValue, decode_changes
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.changes import Destroy, MarkDeleted, PutValue, decode_changes
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
 from secure_store.storage.audit.audit_files import newest_record

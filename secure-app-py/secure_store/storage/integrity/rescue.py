@@ -15,7 +15,7 @@ import weakref
 from contextlib import closing
 from pathlib import Path
 
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import commit_marker
 from secure_store.storage.integrity.commit_marker import CommitMarker

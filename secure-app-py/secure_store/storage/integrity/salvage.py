@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.records import Position
 from secure_store.storage.database.connection import encode

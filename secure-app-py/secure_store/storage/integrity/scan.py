@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from secure_store.config import ConfigError
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.row_tables import TABLES, Table
 from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error

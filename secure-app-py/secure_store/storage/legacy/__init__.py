@@ -24,13 +24,14 @@ Readers elsewhere:
 
 * 0.3.0: `witness.json` without a checksum or a copy. `witness.record_file.load_record` writes the
   copy.
-* Up to 0.3.0: a record that repeats a version number. `core.data.kv.apply` replaces the
+* Up to 0.3.0: a record that repeats a version number. `core.keyspace.kv.apply` replaces the
   versions from that number on.
 * Up to 0.4.0: a primary's state without the replica's log ID. `core/replication/handshake.py`
   then identifies the replica by its name.
 * Up to 0.5.0: responses under the plain scope hash, and responses to numbered requests outside
-  their sessions. `core.data.plan.find_cached_response` looks up every form.
-* 0.5.0: a deleted policy with rules before its marker. `core.data.changes.PutPolicy` ignores them.
+  their sessions. `core.keyspace.plan.find_cached_response` looks up every form.
+* 0.5.0: a deleted policy with rules before its marker. `core.keyspace.changes.PutPolicy`
+  ignores them.
 
 Fields that were added to a stored struct have defaults there.
 """

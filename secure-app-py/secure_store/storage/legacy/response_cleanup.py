@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 
-from secure_store.core.data.idempotency import strip_value
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.idempotency import strip_value
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.database.database import Database
 
 log = logging.getLogger(__name__)

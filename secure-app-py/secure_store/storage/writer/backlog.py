@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice
 
-from secure_store.core.data.changes import PutValue, RevokeToken
-from secure_store.core.data.kv import KeyChange
+from secure_store.core.keyspace.changes import PutValue, RevokeToken
+from secure_store.core.keyspace.kv import KeyChange
 from secure_store.storage.database.connection import PAGE_BYTES
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import DecidedRecord

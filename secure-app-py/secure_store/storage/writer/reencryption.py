@@ -11,7 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.database.connection import SUMMARY_ROW
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.row_tables import TABLES, Table

@@ -20,7 +20,7 @@ from secure_store.api.service import Availability
 from secure_store.config import parse
 from secure_store.core.access.limiter import MAX_INVALID, AuthFailureLimiter
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.metrics import Metrics
 from secure_store.vendor.nodekit.config.nat import NO_NAT
 from secure_store.vendor.nodekit.http.request import Request

@@ -5,8 +5,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from secure_store.api.pipeline import access
-from secure_store.core.data.kv import MissingError
-from secure_store.core.data.plan import OperationFailedError
+from secure_store.core.keyspace.kv import MissingError
+from secure_store.core.keyspace.plan import OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 

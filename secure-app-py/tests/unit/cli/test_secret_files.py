@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from secure_store.cli.data.secret_files import FileError, format_dotenv_line, parse
+from secure_store.cli.client.secret_files import FileError, format_dotenv_line, parse
 
 DOTENV = """# A comment
 

@@ -10,8 +10,8 @@ from contextlib import closing
 from pathlib import Path
 
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.data.changes import PutValue, encode_changes
-from secure_store.core.data.cluster_clock import WINDOW_MS, ConservativeClock
+from secure_store.core.keyspace.changes import PutValue, encode_changes
+from secure_store.core.keyspace.cluster_clock import WINDOW_MS, ConservativeClock
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.records import EMPTY_LOG, next_record
 from secure_store.storage.database.database import Database

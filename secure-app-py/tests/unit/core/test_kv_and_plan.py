@@ -7,16 +7,16 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from secure_store.core.access.tokens import RETENTION_MS, TokenSet
-from secure_store.core.data import kv
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.changes import (
     CacheResponse,
     KeySettings,
     PutToken,
     decode_changes,
     encode_changes,
 )
-from secure_store.core.data.kv import KeyState, MissingError, Version, VersionConflictError
-from secure_store.core.data.plan import (
+from secure_store.core.keyspace.kv import KeyState, MissingError, Version, VersionConflictError
+from secure_store.core.keyspace.plan import (
     AddOp,
     CheckOp,
     DeleteOp,

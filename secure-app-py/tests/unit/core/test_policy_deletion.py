@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from secure_store.core.access.policy import BUILT_IN_ROLES, PolicySet
-from secure_store.core.data.changes import decode_changes
+from secure_store.core.keyspace.changes import decode_changes
 
 FIXTURE = Path(__file__).parents[2] / "fixtures" / "deleted_policy.msgpack"
 

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from secure_store.api.credentials.login import DEFAULT_TTL_MS
 from secure_store.core.access import token_quotas
 from secure_store.core.access.tokens import RETENTION_MS, TokenSet
-from secure_store.core.data import kv, plan
-from secure_store.core.data.changes import PutToken, decode_changes, encode_changes
-from secure_store.core.data.kv import KeyState
-from secure_store.core.data.plan import AddOp, ConsumeOp, RenewOp, RevokeOp, SetOp, UseTokenOp
-from secure_store.core.data.token_capacity import LimitExceededError
+from secure_store.core.keyspace import kv, plan
+from secure_store.core.keyspace.changes import PutToken, decode_changes, encode_changes
+from secure_store.core.keyspace.kv import KeyState
+from secure_store.core.keyspace.plan import AddOp, ConsumeOp, RenewOp, RevokeOp, SetOp, UseTokenOp
+from secure_store.core.keyspace.token_capacity import LimitExceededError
 
 MINUTE_MS, HOUR_MS, DAY_MINUTES = 60_000, 3_600_000, 1440
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from secure_store.core.audit import AuditWatermark, VerifyCode, verify
-from secure_store.core.data.changes import AuditInfo, PutValue, encode_changes
+from secure_store.core.keyspace.changes import AuditInfo, PutValue, encode_changes
 from secure_store.core.replication.records import EMPTY_LOG, Record, next_record
 from secure_store.node.audit_outbox import MAX_LINES_AFTER_WATERMARK, AuditOutbox
 from secure_store.storage.audit.audit_files import raw_lines

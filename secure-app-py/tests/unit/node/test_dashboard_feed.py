@@ -12,7 +12,7 @@ from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import VersionInfo
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
-from secure_store.core.data.changes import PutPolicy, PutValue
+from secure_store.core.keyspace.changes import PutPolicy, PutValue
 from secure_store.node import dashboard_feed
 from secure_store.node.dashboard_feed import MAX_KEYS, MAX_LINES, DashboardFeed
 

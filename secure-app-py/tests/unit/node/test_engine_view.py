@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from secure_store.core.data.changes import CacheResponse, PutToken, PutValue
-from secure_store.core.data.plan import SetOp, Write
+from secure_store.core.keyspace.changes import CacheResponse, PutToken, PutValue
+from secure_store.core.keyspace.plan import SetOp, Write
 from secure_store.node.engine import Engine
 from secure_store.storage.database.database import Database
 from secure_store.storage.view import StoreView

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.data import plan
-from secure_store.core.data.changes import Genesis, decode_changes, encode_changes
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace import plan
+from secure_store.core.keyspace.changes import Genesis, decode_changes, encode_changes
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.records import EMPTY_LOG, Position, Record, next_record
 from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from secure_store.core.data import kv
-from secure_store.core.data.plan import OperationFailedError, Write
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.plan import OperationFailedError, Write
 from secure_store.metrics import Metrics
 from secure_store.node import expiry
 from secure_store.node.expiry import ExpirySweeper

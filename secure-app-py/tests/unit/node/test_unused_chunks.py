@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from secure_store.core.data import kv, plan
-from secure_store.core.data.large_values import UPLOADING, chunks_prefix, upload_key
-from secure_store.core.data.plan import SetOp
+from secure_store.core.keyspace import kv, plan
+from secure_store.core.keyspace.large_values import UPLOADING, chunks_prefix, upload_key
+from secure_store.core.keyspace.plan import SetOp
 from secure_store.node.unused_chunks import UPLOAD_TIMEOUT_MS, plan_removal
 
 

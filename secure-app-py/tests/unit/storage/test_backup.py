@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from secure_store.core.data.changes import PutValue
+from secure_store.core.keyspace.changes import PutValue
 from secure_store.core.replication.messages import Role
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.database.database import Database

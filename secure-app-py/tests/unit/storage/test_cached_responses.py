@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from secure_store.core.data.changes import CacheResponse
+from secure_store.core.keyspace.changes import CacheResponse
 from secure_store.storage.database.state_tables import SnapshotRow
 from secure_store.storage.view import StoreView
 from store_support.database import make_database

@@ -24,7 +24,7 @@ from secure_store.core.audit import (
     VerifyCode,
     verify,
 )
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.audit.anchors import AnchorError, AnchorFile, read_anchors
 from secure_store.storage.audit.audit_files import raw_lines
 from secure_store.storage.database.database import Database

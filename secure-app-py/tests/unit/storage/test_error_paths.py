@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import Checkpoint
-from secure_store.core.data.changes import PutValue
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.changes import PutValue
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import Repair
 from secure_store.core.replication.messages import Role
 from secure_store.storage import backup

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.data.changes import AuditInfo, PutValue, encode_changes
+from secure_store.core.keyspace.changes import AuditInfo, PutValue, encode_changes
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.records import EMPTY_LOG, Position, next_record
 from secure_store.node.audit_outbox import AuditOutbox

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.data.changes import CacheResponse, PutValue
+from secure_store.core.keyspace.changes import CacheResponse, PutValue
 from secure_store.storage import keyring as keyring_module
 from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import (

@@ -10,14 +10,14 @@ import pytest
 
 from secure_store.config import ConfigError
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace.changes import (
     CacheResponse,
     Destroy,
     PutPolicy,
     PutValue,
     UseToken,
 )
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
 from secure_store.storage.database.database import Database

@@ -20,7 +20,7 @@ import pytest
 
 from secure_store.core.access.tokens import TokenSet
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.data.changes import (
+from secure_store.core.keyspace.changes import (
     CacheResponse,
     Change,
     Destroy,
@@ -29,7 +29,7 @@ from secure_store.core.data.changes import (
     PutValue,
     RevokeToken,
 )
-from secure_store.core.data.kv import apply
+from secure_store.core.keyspace.kv import apply
 from secure_store.core.replication.effects import AppendLog, DurableState, SaveState
 from secure_store.core.replication.records import Record
 from secure_store.storage.database.database import Database

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from secure_store.cli.data.folders import Secret
+from secure_store.cli.client.folders import Secret
+from secure_store.cli.client.values import format_value
 from secure_store.cli.program import warn
-from secure_store.cli.data.values import format_value
 from secure_store.client.binary import decode_binary
 from secure_store.config import ConfigError
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.data.changes import Destroy, KeySettings, MarkDeleted, PutValue
+from secure_store.core.keyspace.changes import Destroy, KeySettings, MarkDeleted, PutValue
 
 DEFAULT_MAX_VERSIONS = 20
 DEFAULT_SETTINGS = KeySettings()

@@ -8,19 +8,17 @@ from collections.abc import Sequence
 
 import click
 
-from secure_store.cli.data import folders
-from secure_store.cli.data import secret_files
-from secure_store.cli.data import values
-from secure_store.cli.data.environment import to_variables
-from secure_store.cli.data.folders import Secret
+from secure_store.cli.client import folders, secret_files, values
+from secure_store.cli.client.environment import to_variables
+from secure_store.cli.client.folders import Secret
+from secure_store.cli.client.secret_files import FileEntry, FileError
 from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
-from secure_store.cli.data.secret_files import FileEntry, FileError
 from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
 from secure_store.client.binary import decode_binary
 from secure_store.config import ConfigError
-from secure_store.core.data.plan import MAX_TXN_OPS
 from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
+from secure_store.core.keyspace.plan import MAX_TXN_OPS
 from secure_store.vendor.nodekit.cli import terminal
 
 _OP_INDEX = re.compile(r"ops\[(\d+)\]")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from secure_store.core.access import token_quotas
-from secure_store.core.data.changes import PutToken
 from secure_store.core.access.tokens import TokenSet
+from secure_store.core.keyspace.changes import PutToken
 
 MAX_EXPIRED_PER_WRITE = 100
 
@@ -45,7 +45,9 @@ def make_room(token: PutToken, tokens: TokenSet, now_ms: int) -> list[str]:
     largest_owner = max(quotas.batches, key=lambda name: len(quotas.batches[name]), default="")
     if evicted := _oldest_batch_token(largest_owner, token, tokens, now_ms):
         return evicted
-    raise LimitExceededError(f"There are {limit} tokens already", token_quotas.describe_remedy(None))
+    raise LimitExceededError(
+        f"There are {limit} tokens already", token_quotas.describe_remedy(None)
+    )
 
 
 def _oldest_batch_token(owner: str, new: PutToken, tokens: TokenSet, now_ms: int) -> list[str]:

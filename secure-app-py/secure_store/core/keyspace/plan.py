@@ -12,8 +12,10 @@ from typing import Protocol
 
 import msgspec
 
-from secure_store.core.data import kv
-from secure_store.core.data.changes import (
+from secure_store.core.access.policy import PolicySet
+from secure_store.core.access.tokens import Adoption, TokenSet, is_static
+from secure_store.core.keyspace import kv
+from secure_store.core.keyspace.changes import (
     AuditInfo,
     CacheResponse,
     Change,
@@ -24,11 +26,9 @@ from secure_store.core.data.changes import (
     RevokeToken,
     UseToken,
 )
-from secure_store.core.data.idempotency import MAX_CACHED_RESPONSES
-from secure_store.core.data.kv import KeyState
-from secure_store.core.access.policy import PolicySet
-from secure_store.core.data.token_capacity import LimitExceededError, make_room
-from secure_store.core.access.tokens import Adoption, TokenSet, is_static
+from secure_store.core.keyspace.idempotency import MAX_CACHED_RESPONSES
+from secure_store.core.keyspace.kv import KeyState
+from secure_store.core.keyspace.token_capacity import LimitExceededError, make_room
 from secure_store.vendor.nodekit.sessions import is_retry
 
 MAX_TXN_OPS = 1024  # Limit on the operations in a client's transaction.
@@ -145,7 +145,7 @@ Op = KeyOp | AccessOp | DeletePolicyOp
 class Idempotency(msgspec.Struct, frozen=True):
     """The data that identifies a retry.
 
-    See `core/data/idempotency.py` for the two forms of a scope hash.
+    See `core/keyspace/idempotency.py` for the two forms of a scope hash.
     """
 
     scope_hash: bytes  # The grouped hash of the principal and the idempotency key.

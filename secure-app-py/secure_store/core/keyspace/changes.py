@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.data.internal_keys import INTERNAL_PREFIX
 from secure_store.core.access.policy import PolicySet, Rule
+from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
 
 # In a stored policy, this rule adds `destroy` to the verbs of the rule before it. Its pattern
 # matches no valid key, so no user's rule can be mistaken for it.

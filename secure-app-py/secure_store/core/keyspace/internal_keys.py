@@ -19,6 +19,6 @@ REMOVED_TOKENS_KEY = INTERNAL_PREFIX + "removed_tokens"
 # See vault/mounts.py.
 MOUNTS_KEY = INTERNAL_PREFIX + "mounts"
 
-# See core/data/large_values.py.
+# See core/keyspace/large_values.py.
 UPLOADS_PREFIX = INTERNAL_PREFIX + "uploads/"
 CHUNKS_PREFIX = INTERNAL_PREFIX + "chunks/"

@@ -6,11 +6,10 @@ import os
 
 import click
 
-from secure_store.cli.data import folders
-from secure_store.cli.data import values
+from secure_store.cli.client import folders, values
+from secure_store.cli.client.environment import to_variable_value, to_variables
+from secure_store.cli.client.folders import Secret
 from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE
-from secure_store.cli.data.environment import to_variable_value, to_variables
-from secure_store.cli.data.folders import Secret
 from secure_store.cli.program import client_options, naming, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, SecureError

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from secure_store.cli.data import values
+from secure_store.cli.client import values
 from secure_store.cli.common import format_time
 from secure_store.cli.program import (
     client_options,

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.data.internal_keys import CHUNKS_PREFIX, UPLOADS_PREFIX
+from secure_store.core.keyspace.internal_keys import CHUNKS_PREFIX, UPLOADS_PREFIX
 
 UPLOADING, COMMITTED = 1, 2  # The versions of an upload key.
 # Values from clients are stored without whitespace, so no client can forge a manifest.
