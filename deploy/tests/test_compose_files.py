@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from deploy.tests.installed import ROOT, SERVICES
-from secure_store.cli.cluster import dev_credentials
+from secure_store.cli import dev_credentials
 
 pytestmark = pytest.mark.full  # The quick suite does not install PyYAML.
 

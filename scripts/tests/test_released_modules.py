@@ -20,7 +20,6 @@ DIRECTORIES = ("api", "cli", "core", "node", "storage", "vendor/nodekit/client")
 # Internal modules that were deleted without a successor, mostly with the old peer protocols.
 DELETED = {
     "lock_manager.node.upgrade_gate",
-    "mesi_cache.node.lifecycle.legacy_starts",
     "message_queue.core.topic_versions",
     "message_queue.node.deferred_matching",
 }

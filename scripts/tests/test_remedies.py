@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -34,6 +36,8 @@ def join(terminal, node, message):
     """Restart a node with `--join` instead of its lists of peers, as the message advises."""
     printed = re.search(r"--join=(\S*\d)", message)
     terminal.stop(node)
+    if moved := re.search(r"move (\S+) away", message):
+        (terminal.directory / moved[1]).rename(terminal.directory / f"unused{node}")
     address = printed[1] if printed else terminal.addresses[0]
     terminal.start(node, join=address, peers=None, peer_http_addrs=None)
     terminal.wait_until_ready(node)
@@ -70,6 +74,10 @@ def unprepared_directory(terminal):
 @mistake()
 def wrong_directory(terminal):
     terminal.size = 1
+    if terminal.service == "secure":  # A single store has no cluster until its first write.
+        terminal.start()
+        write_secret(terminal, 0)
+        terminal.stop()
     terminal.use_cluster()
     output = terminal.run(terminal.argv("doctor", "--data_dir", "data"), exit_code=2)
     assert "intact" in terminal.follow(output, "doctor")
@@ -96,7 +104,7 @@ def forgotten_node(terminal):
     terminal.wait_for(0, "already in use. Stop the node or the service")
 
 
-@mistake("lock", "queue", "cache")
+@mistake("lock", "cache")
 def longer_peer_list(terminal):
     terminal.use_cluster()
     terminal.size = 4
@@ -160,7 +168,7 @@ def single_node_without_backup(terminal):
 @mistake("lock")
 def join_without_cluster_secret(terminal):
     terminal.size = 1
-    create = terminal.argv("token", "create", "admin", "--file=tokens.json", "--right=admin")
+    create = terminal.argv("token", "create", "admin", "--tokens_file=tokens.json", "--right=admin")
     terminal.env["LOCK_MANAGER_TOKEN"] = terminal.run(create).split()[0]
     terminal.start(tokens_file="tokens.json")
     terminal.start(
@@ -172,6 +180,210 @@ def join_without_cluster_secret(terminal):
     )
     terminal.follow(terminal.wait_for(1, "LOCK_MANAGER_TOKEN"), "members add")
     terminal.wait_until_ready()
+
+
+@mistake("queue")
+def longer_list_is_undone(terminal):
+    terminal.use_cluster()
+    terminal.size = 4
+    terminal.start()
+    for node in range(3):
+        message = terminal.wait_for(node, "stored member list")
+        assert "--join" in message
+        assert FRESH_START in message
+    terminal.size = 3
+    terminal.start()
+    message = terminal.wait_for(3, "stored member list")
+    assert "delete data/node3" in message
+    assert "copying" not in message
+    terminal.stop(3)
+    terminal.delete(3)
+    terminal.start(3, join=re.search(r"--join=(\S+)", message)[1], peers=None)
+    terminal.wait_until_ready()
+
+
+@mistake("queue")
+def accept_lost_majority(terminal):
+    lose_majority(terminal)
+    message = terminal.wait_for(0, "--accept_data_loss")
+    terminal.stop(0)
+    terminal.follow(message, "doctor")
+    terminal.start(0)
+    terminal.wait_until_ready()
+
+
+@mistake("queue")
+def accept_missing_segment(terminal):
+    terminal.size = 1
+    terminal.use_cluster()
+    (terminal.path(0) / "log/segment-00000001.log").unlink()
+    terminal.start()
+    terminal.follow(terminal.wait_for(0, FRESH_START), "doctor")
+    terminal.start()
+    terminal.wait_until_ready()
+
+
+@mistake("queue")
+def acknowledge_automatic_salvage(terminal):
+    terminal.size = 1
+    terminal.start()
+    terminal.wait_until_ready()
+    for body in ("first body", "second body"):
+        assert terminal.request(0, "/produce", {"queue": "a", "body": body})[0] == 201
+    terminal.stop()
+    segment = terminal.path(0) / "log/segment-00000001.log"
+    segment.write_bytes(segment.read_bytes().replace(b"first body", b"wrong body"))
+    terminal.start()
+    warning = terminal.wait_for(0, "may have been lost")
+    terminal.stop()
+    advice = terminal.run(terminal.argv("doctor", "--data_dir", "data/node0"))
+    for message in (advice, warning):
+        terminal.follow(message, "--accept_data_loss")
+    terminal.start()
+    terminal.wait_until_ready()
+    assert "lost" not in terminal.message(0)
+
+
+@mistake("cache")
+def accept_emptied_directories(terminal):
+    terminal.size = 2
+    lose_majority(terminal)
+    message = terminal.wait_for(0, "--accept_data_loss")
+    terminal.stop(0)
+    terminal.follow(message, "doctor")
+    terminal.start(0)
+    terminal.wait_until_ready()
+
+
+@mistake("cache")
+def salvage_external_database(terminal):
+    terminal.size = 1
+    store = "sqlite:my values.db"
+    terminal.use_cluster(store=store)
+    (terminal.directory / "my values.db").unlink()
+    terminal.start(store=store)
+    message = terminal.wait_for(0, "--accept_data_loss")
+    assert FRESH_START in message
+    terminal.follow(message, "--store")
+    terminal.use_cluster(store=store)
+    (terminal.directory / "my values.db").unlink()
+    output = terminal.run(terminal.argv("doctor", "--data_dir", "data/node0"), exit_code=1)
+    terminal.follow(output, "--accept_data_loss")
+    terminal.start(store=store)
+    terminal.wait_until_ready()
+
+
+@mistake("cache")
+def clear_warning_about_a_loss(terminal):
+    class EmptyOrigin(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_error(404)
+
+        do_HEAD = do_GET
+
+    origin = terminal.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), EmptyOrigin))
+    threading.Thread(target=origin.serve_forever).start()
+    terminal.callback(origin.shutdown)
+    store = f"http://127.0.0.1:{origin.server_port}"
+    terminal.size = 2
+    terminal.use_cluster(store=store)
+    terminal.delete(0)
+    terminal.start(1, store=store)
+    terminal.wait_until_ready()
+    terminal.start(0, store=store)
+    message = terminal.wait_for(0, "To clear this warning")
+    terminal.stop(0)
+    terminal.follow(message, "doctor")
+    terminal.start(0, store=store)
+    terminal.wait_until_ready()
+    assert "To clear this warning" not in terminal.message(0)
+
+
+def write_secret(terminal, node):
+    terminal.wait(lambda: terminal.request(node, "/set", {"key": "k", "value": "v"})[0] == 200)
+
+
+def wait_for_log(terminal, node, phrase):
+    log = terminal.nodes[node].log
+    return terminal.wait(lambda: phrase in (text := log.read_text("utf-8")) and text)
+
+
+@mistake("secure")
+def promote_the_replica(terminal):
+    lose_majority(terminal)
+    terminal.follow(terminal.wait_for(0, "promote"), "promote")
+    terminal.wait_until_ready()
+
+
+@mistake("secure")
+def replica_receives_the_first_write(terminal):
+    terminal.start(1)
+    write_secret(terminal, 1)
+    terminal.start(0)
+    message = terminal.wait_for(0, "already a primary")
+    terminal.stop(1)
+    terminal.start(1, replica=re.search(r"--replica=(\S+)", message)[1])
+    terminal.wait(lambda: terminal.request(0, "/get?key=k")[0] == 200)
+
+
+@mistake("secure")
+def renamed_primary(terminal):
+    terminal.use_cluster()
+    terminal.start(0, id="renamed")
+    terminal.wait_until_ready(0)
+    terminal.start(1)
+    assert FRESH_START in terminal.wait_for(0, "--id=node0")
+    terminal.stop(0)
+    terminal.start(0)
+    terminal.wait(lambda: terminal.request(0, "/replication")[1].get("link") == "live")
+
+
+@mistake("secure")
+def copy_without_its_peer(terminal):
+    terminal.use_cluster()
+    shutil.copytree(terminal.path(0), terminal.directory / "copy")
+    terminal.start(0, dataDir="copy")
+    terminal.follow(wait_for_log(terminal, 0, "promote"), "promote")
+    write_secret(terminal, 0)
+
+
+@mistake("secure")
+def own_keys_and_salvage(terminal):
+    terminal.size = 1
+    for name in ("old.key", "new.key"):
+        terminal.run(terminal.argv("key", "make", name))
+    flags = {"cert": "my.crt", "key": "my.key", "master_key_file": "old.key"}
+    terminal.start(**flags)
+    terminal.follow(terminal.wait_for(0, "creates both"), "cert")
+    terminal.start(**flags)
+    write_secret(terminal, 0)
+    (terminal.directory / "new.key").replace(terminal.directory / "old.key")
+    terminal.follow(wait_for_log(terminal, 0, "key rotate"), "rotate")
+    terminal.stop()
+    doctor = terminal.argv("doctor", "--id=node0", "--master_key_file=old.key")
+    output = terminal.run([*doctor, "--only=tokens", "--only=backups", "--backups=."], exit_code=1)
+    terminal.follow(output, "bootstrap")
+    terminal.follow(output, "backup --out")
+    with (terminal.path(0) / "store.db").open("r+b") as database:
+        database.write(bytes(16))
+    terminal.start(**flags)
+    terminal.follow(terminal.wait_for(0, "--accept_data_loss"), "doctor")
+    terminal.start(**flags)
+    terminal.wait(lambda: terminal.request(0, "/get?key=k")[0] == 200)
+
+
+@mistake("secure")
+def overridden_policies_file(terminal):
+    terminal.size = 1
+    (terminal.directory / "policies.json").write_text('{"reader": []}')
+    (terminal.directory / "rules.json").write_text("[]")
+    (terminal.directory / "token").write_text("token-admin-123")
+    terminal.start(policies_file="policies.json")
+    terminal.wait_until_ready()
+    connection = f"--url={terminal.addresses[0]}", "--token_file=token"
+    terminal.run(terminal.argv("policy", "put", "reader", "rules.json", *connection))
+    terminal.follow(wait_for_log(terminal, 0, "policy delete"), "policy delete")
+    terminal.wait(lambda: not terminal.message(0))
 
 
 @pytest.mark.parametrize(("service", "scenario"), CASES)

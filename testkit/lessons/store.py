@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from secure_store.blocking import Refused, SecureClient, Trust, Unavailable
-from secure_store.core.data.kv import CorruptDataError
+from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.keyring import Keyring
 from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import TOKEN

@@ -381,6 +381,11 @@ class Runner:
         if self._truth.may_have_lost_data and not self._has_own_data():
             await self._replace_cluster()  # Nothing was readable, so the operator started again.
             return
+        if not self._client_nodes():
+            # Limit 1 was only assumed. No data was lost, so the nodes must be the real cluster.
+            self._truth.on_correct_responses(self._nodes)
+            self._truth.on_ready(self._nodes)
+            await self._require(self._find_recovery_problem, "no recovery")
         await self._require(self._find_unwritable_keys, "no recovery of writes")
         await self._require(self._find_recovery_problem, "no lasting recovery")
 
