@@ -610,7 +610,7 @@ class LockNode:
                 self._proposals.submit(command, None)
         # After a restart, the clock catches up from the timestamps in the log.
         self._state.clock.advance_to(self._state.machine.now_ms)
-        if self.service.watches.changed_locks:
+        if self._state.machine.table.changed_locks:
             self.service.watches.publish(self._state.machine)
         self._reporter.on_applied(batch, outcomes)
 

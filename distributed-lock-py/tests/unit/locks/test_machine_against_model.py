@@ -172,12 +172,14 @@ class MachineAgainstModel(RuleBasedStateMachine):
         batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
         previous_token = self.machine.table.last_token
         self.previous_hold_tokens = {hold: hold.token for hold in self.holds()}
-        self.machine.table.on_holders_change = self.changed_locks.add
+        self.machine.table.watched_locks = LOCKS
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.max_expirations)
             outcomes = self.machine.apply(self.index, decode_batch(encode_batch(batch)))
             assert len(outcomes.replies) == len(commands)
             self.catch_up(outcomes, Batch(self.at_ms, [], delay, RULES_VERSION))
+        self.changed_locks.update(self.machine.table.changed_locks)
+        self.machine.table.changed_locks.clear()
         self.model.advance(self.at_ms, delay)
         self.outcomes, self.previous_token = outcomes, previous_token
         return outcomes.replies

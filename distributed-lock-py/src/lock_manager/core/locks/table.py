@@ -11,7 +11,7 @@ that it touches, not on the size of the table.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 from lock_manager.core.locks.commands import HoldOptions, LockRequest
 from lock_manager.core.locks.replies import Granted
@@ -51,8 +51,10 @@ class LockTable:
         self.before_change: Callable[[Lock], None] | None = None
         # Called instead of before_change if the only change is a lease renewal.
         self.before_renewal: Callable[[Hold], None] | None = None
-        # Called with the name of a lock whose holders may have changed. Watches use this hook.
-        self.on_holders_change: Callable[[str], None] | None = None
+        # The names of the locks that have a watch. This is local to the node, and not replicated.
+        self.watched_locks: Container[str] = ()
+        # The watched locks whose holders may have changed, as an ordered set. `Watches` empties it.
+        self.changed_locks: dict[str, None] = {}
         # The names of the locks whose waiters may have become grantable.
         self._dirty: deque[str] = deque()
 
@@ -237,8 +239,8 @@ class LockTable:
             hold.ttl_ms = ttl_ms
             hold.expires_ms = self.now_ms + ttl_ms
             self.schedule(hold)
-        if self.on_holders_change is not None:
-            self.on_holders_change(name)
+        if name in self.watched_locks:
+            self.changed_locks[name] = None
         return Granted(name, request.lock_type, token, token, request.permits, request.limit)
 
     def _grant_one(
@@ -287,8 +289,8 @@ class LockTable:
             hold.value = options.value or hold.value
             if options.min_hold_ms:
                 hold.keep_until_ms = max(hold.keep_until_ms, self.now_ms + options.min_hold_ms)
-        if self.on_holders_change is not None:
-            self.on_holders_change(lock.name)
+        if lock.name in self.watched_locks:
+            self.changed_locks[lock.name] = None
         return Granted(
             lock.name,
             request.lock_type,
@@ -328,8 +330,8 @@ class LockTable:
         lock.add(hold)
         self.get_or_create_client(hold.client_id).add(hold)
         self.schedule(hold)
-        if self.on_holders_change is not None:
-            self.on_holders_change(lock.name)
+        if lock.name in self.watched_locks:
+            self.changed_locks[lock.name] = None
 
     def reserve(self, hold: Hold, limit: int) -> None:
         """Add the reservation that replaces `hold` until its minimum hold time ends."""
@@ -404,8 +406,8 @@ class LockTable:
         lock = self.locks[hold.lock_name]
         self._notify_before_change(lock)
         lock.remove(hold)
-        if self.on_holders_change is not None:
-            self.on_holders_change(lock.name)
+        if lock.name in self.watched_locks:
+            self.changed_locks[lock.name] = None
         client = self.clients[hold.client_id]
         client.remove(hold)
         if client.is_idle:
