@@ -242,4 +242,4 @@ def test_snapshot_in_progress_is_unaffected_by_renewals(
     while writer.step():
         pass
     assert writer.data() == expected
-    assert locks.machine.table.before_renewal is None
+    assert locks.machine.table.preserved is None

@@ -4,8 +4,8 @@
 
 Encoding or decoding a million locks takes seconds, so both are done in small steps. A
 `SnapshotWriter` captures the state at the time of its creation, while the machine keeps applying
-entries. It copies the small parts of the state up front and copies each lock just before the lock
-changes. A `SnapshotReader` builds a new machine alongside the current one.
+entries. It copies the small parts of the state up front, and the table copies each lock just before
+the lock changes. A `SnapshotReader` builds a new machine alongside the current one.
 
 Rows refer to each other by name or ID. Derived data, such as client indexes, total weights and
 timers, is not stored. The order of rows is significant: holders are in grant order, waiters in
@@ -19,7 +19,7 @@ a later version.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 import msgspec
 
@@ -32,6 +32,7 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.core.locks.data_loss import DataLoss
 from lock_manager.core.locks.dedup import CacheRow
+from lock_manager.core.locks.lock_rows import HoldRow, LockRow, PreservedState, build_lock_row
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import (
     Hold,
@@ -47,30 +48,6 @@ from lock_manager.vendor.nodekit.sessions import SessionRow
 
 class SnapshotError(ValueError):
     """The data is not a lock machine snapshot, or its format version is unknown."""
-
-
-class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
-    client_id: str
-    weight: int
-    token: int
-    first_token: int
-    ttl_ms: int
-    expires_ms: int
-    deliveries: int
-    reap_ms: int
-    value: str = ""
-    keep_until_ms: int = 0
-    is_reservation: bool = False
-    grants: dict[int, tuple[int, int]] | None = None
-
-
-class _LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    name: str
-    limit: int
-    free_from_ms: int
-    holds: list[_HoldRow]
-    conversions: list[int]  # This list and `queue` both contain waiter IDs.
-    queue: list[int]
 
 
 class _WaiterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -99,7 +76,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     token: int  # The last fencing token that was issued.
     next_ticket: int
     epoch: int
-    locks: list[memoryview]  # Each chunk is an encoded list of _LockRow.
+    locks: list[memoryview]  # Each chunk is an encoded list of LockRow.
     waiters: list[_WaiterRow]
     tickets: list[_TicketRow]
     requests: list[memoryview]  # Each chunk is an encoded list of CacheRow.
@@ -114,7 +91,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
-_lock_rows_decoder = msgspec.msgpack.Decoder(list[_LockRow])
+_lock_rows_decoder = msgspec.msgpack.Decoder(list[LockRow])
 _cache_rows_decoder = msgspec.msgpack.Decoder(list[CacheRow])
 _session_rows_decoder = msgspec.msgpack.Decoder(list[SessionRow])
 
@@ -136,8 +113,6 @@ class SnapshotWriter:
         self.index = machine.applied_index
         self._machine = machine
         self._locks = list(table.locks.values())
-        # Copies of locks made just before they changed.
-        self._preserved_locks: dict[Lock, _LockRow] = {}
         self._reply_blocks = deque(machine.reply_cache.freeze())  # Those not encoded yet.
         self._lock_chunks: list[bytes] = []
         self._session_rows = machine.reply_cache.sessions.rows()
@@ -186,28 +161,16 @@ class SnapshotWriter:
             machine.data_loss and machine.data_loss.copy(),
         )
         self._offset = 0
-        # The `(ttl_ms, expires_ms)` of holds before their first renewal. Leases are preserved
-        # separately because one keepalive can renew a very large number of them, and copying all
-        # those locks would take most of a second.
-        self._preserved_leases: dict[Hold, tuple[int, int]] = {}
-        table.before_change = self._preserve_lock
-        table.before_renewal = self._preserve_lease
-
-    def _preserve_lock(self, lock: Lock) -> None:
-        if lock not in self._preserved_locks:
-            self._preserved_locks[lock] = _build_lock_row(lock, self._preserved_leases)
-
-    def _preserve_lease(self, hold: Hold) -> None:
-        if hold not in self._preserved_leases:
-            self._preserved_leases[hold] = (hold.ttl_ms, hold.expires_ms)
+        self._preserved = PreservedState()
+        table.preserved = self._preserved
 
     def step(self) -> bool:
         """Encode the next chunk of rows. Return false if there was nothing left to encode."""
         start, self._offset = self._offset, self._offset + ROWS_PER_STEP
         if start < len(self._locks):
-            preserved_locks, preserved_leases = self._preserved_locks, self._preserved_leases
+            preserved_locks, preserved_leases = self._preserved.locks, self._preserved.leases
             rows = [
-                preserved_locks.get(lock) or _build_lock_row(lock, preserved_leases)
+                preserved_locks.get(lock) or build_lock_row(lock, preserved_leases)
                 for lock in self._locks[start : self._offset]
             ]
             self._lock_chunks.append(_encoder.encode(rows))
@@ -225,8 +188,7 @@ class SnapshotWriter:
 
     def close(self) -> None:
         """Detach from the machine. Call this to abandon an unfinished snapshot."""
-        table = self._machine.table
-        table.before_change = table.before_renewal = None
+        self._machine.table.preserved = None
 
     def data(self) -> bytes:
         """Return the encoded snapshot. Call this only after the last step."""
@@ -381,7 +343,7 @@ def export_holds(data: bytes) -> tuple[int, Iterator[list[RestoredHold]]]:
     )
 
 
-def _export_hold(lock_row: _LockRow, row: _HoldRow, now_ms: int) -> RestoredHold:
+def _export_hold(lock_row: LockRow, row: HoldRow, now_ms: int) -> RestoredHold:
     name, limit = lock_row.name, lock_row.limit
     lock_type = Lock(name, limit).type_of(row.weight)
     request = LockRequest(name, lock_type, row.weight if limit else 0, limit)
@@ -409,28 +371,6 @@ def dispose(machine: LockMachine) -> Iterator[None]:
         yield
 
 
-def _build_lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
-    """Build the row for a lock, using the earlier `(ttl_ms, expires_ms)` of holds in `leases`."""
-    holds = [
-        _HoldRow(
-            hold.client_id,
-            hold.weight,
-            hold.token,
-            hold.first_token,
-            *(leases.get(hold) or (hold.ttl_ms, hold.expires_ms)),
-            hold.deliveries,
-            hold.reap_ms,
-            hold.value,
-            hold.keep_until_ms,
-            hold.is_reservation,
-            hold.grants,
-        )
-        for hold in lock.iter_holds()
-    ]
-    conversions, queue = list(lock.conversions or ()), list(lock.queue or ())
-    return _LockRow(lock.name, lock.limit, lock.free_from_ms, holds, conversions, queue)
-
-
 def _is_current_loss(machine: LockMachine, row: tuple[int, str, str]) -> bool:
     """Return whether the client's record still reports this lost hold."""
     until_ms, client_id, lock_name = row
@@ -438,7 +378,7 @@ def _is_current_loss(machine: LockMachine, row: tuple[int, str, str]) -> bool:
     return client is not None and (client.lost or {}).get(lock_name) == until_ms
 
 
-def _rebuild_lock(machine: LockMachine, row: _LockRow) -> Lock:
+def _rebuild_lock(machine: LockMachine, row: LockRow) -> Lock:
     """Rebuild a lock. The caller must still add its holds to their clients' indexes."""
     table = machine.table
     lock = table.locks[row.name] = Lock(row.name, row.limit, free_from_ms=row.free_from_ms)

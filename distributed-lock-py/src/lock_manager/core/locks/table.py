@@ -11,9 +11,10 @@ that it touches, not on the size of the table.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Container, Iterable
 
 from lock_manager.core.locks.commands import HoldOptions, LockRequest
+from lock_manager.core.locks.lock_rows import PreservedState, build_lock_row
 from lock_manager.core.locks.replies import Granted
 from lock_manager.core.locks.state import (
     Client,
@@ -47,10 +48,8 @@ class LockTable:
         self.keepers: dict[tuple[str, int], dict[int, Waiter]] = {}
         self.expirations: TimerHeap[Hold] = TimerHeap()  # For leases and undelivered grants.
         self.delays: TimerHeap[Lock] = TimerHeap()  # The locks that are in a lock delay.
-        # Called before a lock or one of its holds changes. SnapshotWriter uses this hook.
-        self.before_change: Callable[[Lock], None] | None = None
-        # Called instead of before_change if the only change is a lease renewal.
-        self.before_renewal: Callable[[Hold], None] | None = None
+        # Receives a copy of each lock or lease before it changes. None except during a snapshot.
+        self.preserved: PreservedState | None = None
         # The names of the locks that have a watch. This is local to the node, and not replicated.
         self.watched_locks: Container[str] = ()
         # The watched locks whose holders may have changed, as an ordered set. `Watches` empties it.
@@ -83,10 +82,13 @@ class LockTable:
         client = self.clients.get(client_id)
         return client.waits.get(lock_name) if client is not None and client.waits else None
 
-    def _notify_before_change(self, lock: Lock) -> None:
-        """Run the hook. Call this before every change to a lock, its holds or its queues."""
-        if self.before_change is not None:
-            self.before_change(lock)
+    def _preserve(self, lock: Lock) -> None:
+        """Copy a lock for the snapshot in progress, if there is one.
+
+        Call this before every change to a lock, its holds or its queues.
+        """
+        if self.preserved is not None and lock not in self.preserved.locks:
+            self.preserved.locks[lock] = build_lock_row(lock, self.preserved.leases)
 
     # Deciding what can be granted
 
@@ -253,7 +255,7 @@ class LockTable:
         request_count: int = 0,
     ) -> Granted:
         lock = self._get_or_create_lock(request)
-        self._notify_before_change(lock)
+        self._preserve(lock)
         hold = lock.hold_of(client.client_id)
         weight = weight_of(request)
         grants = {} if hold is None else hold.copy_grants()
@@ -326,7 +328,7 @@ class LockTable:
     def insert(self, hold: Hold, limit: int) -> None:
         """Add a hold that already has a token. The caller must ensure that it fits."""
         lock = self._get_or_create_lock(LockRequest(hold.lock_name, limit=limit))
-        self._notify_before_change(lock)
+        self._preserve(lock)
         lock.add(hold)
         self.get_or_create_client(hold.client_id).add(hold)
         self.schedule(hold)
@@ -350,7 +352,7 @@ class LockTable:
 
     def claim(self, hold: Hold, count: int = 1) -> None:
         """Record `count` more responses that deliver this hold, and cancel its pending removal."""
-        self._notify_before_change(self.locks[hold.lock_name])
+        self._preserve(self.locks[hold.lock_name])
         hold.deliveries += count
         if hold.deliveries and hold.reap_ms:
             hold.reap_ms = 0
@@ -362,7 +364,7 @@ class LockTable:
         If all such responses were lost, schedule the hold for removal after `GRACE_MS`.
         """
         if hold.deliveries:
-            self._notify_before_change(self.locks[hold.lock_name])
+            self._preserve(self.locks[hold.lock_name])
             hold.deliveries -= 1
             if not hold.deliveries:
                 hold.reap_ms = self.now_ms + GRACE_MS
@@ -378,14 +380,14 @@ class LockTable:
         If `ttl_ms` is 0, each lease keeps its own duration. All leases of a client are renewed in
         one step, however many there are, so the loop avoids function calls where it can.
         """
-        now_ms, before_renewal = self.now_ms, self.before_renewal
+        now_ms, preserved = self.now_ms, self.preserved
         renewed_count = 0
         for hold in holds:
             if not hold.ttl_ms:
                 continue
             renewed_count += 1
-            if before_renewal is not None:
-                before_renewal(hold)
+            if preserved is not None and hold not in preserved.leases:
+                preserved.leases[hold] = (hold.ttl_ms, hold.expires_ms)
             if ttl_ms:
                 hold.ttl_ms = ttl_ms
             hold.expires_ms = expires_ms = now_ms + hold.ttl_ms
@@ -404,7 +406,7 @@ class LockTable:
     def drop(self, hold: Hold, delay_ms: int = 0) -> None:
         """Remove a hold. The lock cannot be granted again for `delay_ms`."""
         lock = self.locks[hold.lock_name]
-        self._notify_before_change(lock)
+        self._preserve(lock)
         lock.remove(hold)
         if lock.name in self.watched_locks:
             self.changed_locks[lock.name] = None
@@ -424,7 +426,7 @@ class LockTable:
 
     def end_delay(self, lock: Lock) -> None:
         """End a lock delay, so that waiters can be granted the lock."""
-        self._notify_before_change(lock)
+        self._preserve(lock)
         lock.free_from_ms = lock.due_ms = 0
         self._dirty.append(lock.name)
 
@@ -434,7 +436,7 @@ class LockTable:
             lock = self.locks[request.lock_name] = Lock(request.lock_name, request.limit)
         elif lock.limit != request.limit:
             # The lock has no holders or waiters, only a lock delay, so its limit may change.
-            self._notify_before_change(lock)
+            self._preserve(lock)
             lock.limit = request.limit
         return lock
 
@@ -448,7 +450,7 @@ class LockTable:
         self.waiters[waiter.waiter_id] = waiter
         for request in waiter.lock_requests:
             lock = self._get_or_create_lock(request)
-            self._notify_before_change(lock)
+            self._preserve(lock)
             entry = WaitQueueEntry(waiter, weight_of(request))
             if lock.hold_of(waiter.client_id) is None:
                 lock.queue = lock.queue if lock.queue is not None else OrderedDict()
@@ -481,7 +483,7 @@ class LockTable:
                     del self.keepers[key]
         for request in waiter.lock_requests:
             lock = self.locks[request.lock_name]
-            self._notify_before_change(lock)
+            self._preserve(lock)
             if lock.queue is not None and waiter.waiter_id in lock.queue:
                 del lock.queue[waiter.waiter_id]
                 if not lock.queue:
