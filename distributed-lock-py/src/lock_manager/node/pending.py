@@ -103,15 +103,6 @@ class Proposals:
             count += len(proposed.requests)
         return count > 1
 
-    @property
-    def pending_count(self) -> int:
-        """The number of inbox requests, proposed requests and awaited tickets."""
-        return (
-            len(self._inbox)
-            + len(self._queued)
-            + sum(len(proposed.requests) for proposed in self._proposed.values())
-        )
-
     # Proposing
 
     def submit(self, command: Command, listener: Listener | None) -> PendingRequest:

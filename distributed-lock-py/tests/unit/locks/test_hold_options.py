@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lock_manager.core.locks import snapshot, views
+from lock_manager.core.locks import views
 from lock_manager.core.locks.replies import (
     Acquired,
     AlreadyWaiting,
@@ -16,6 +16,7 @@ from lock_manager.core.locks.replies import (
     RequestReused,
 )
 from lock_manager.core.locks.table import GRACE_MS
+from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver
 
 
@@ -36,7 +37,7 @@ def test_waiter_gets_its_own_value_and_minimum_hold_starts_at_grant(locks: Machi
     locks.acquire_ticket("bob", "a", value="bob's", min_hold_ms=100)
     assert locks.acquire("bob", "a", value="other") == AlreadyWaiting("a")
     locks.advance_ms(500)
-    locks.machine = snapshot.restore(snapshot.encode(locks.machine))
+    locks.machine = snapshot_codec.restore(snapshot_codec.encode(locks.machine))
     locks.release("ann", "a")
     assert [holder.value for holder in view(locks).holders] == ["bob's"]
     locks.release("bob", "a")

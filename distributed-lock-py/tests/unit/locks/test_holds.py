@@ -19,6 +19,7 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Renewed,
 )
+from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver
 
 # Mutual exclusion
@@ -204,7 +205,7 @@ def test_view_shows_unknown_lock_as_free_and_lists_waiters(locks: MachineDriver)
 def test_restored_machine_keeps_tokens_queues_leases_and_replies(locks: MachineDriver) -> None:
     token = locks.acquire_token("ann", "a", ttl_ms=3_000, request_id="r1")
     ticket = locks.acquire_ticket("bob", "a")
-    locks.machine = snapshot.restore(snapshot.encode(locks.machine))
+    locks.machine = snapshot_codec.restore(snapshot_codec.encode(locks.machine))
     retried = locks.acquire("ann", "a", ttl_ms=3_000, request_id="r1")
     assert (retried.fencing_token, retried.expires_in_ms) == (token, 3_000)
     locks.advance_ms(3_000)
@@ -214,7 +215,7 @@ def test_restored_machine_keeps_tokens_queues_leases_and_replies(locks: MachineD
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x90", b"\x93\x01\x02\x03"])
 def test_corrupt_snapshot_is_rejected(data: bytes) -> None:
     with pytest.raises(snapshot.SnapshotError):
-        snapshot.restore(data)
+        snapshot_codec.restore(data)
 
 
 @pytest.mark.parametrize("next_action", ["nothing", "renew again", "shorter", "release", "expire"])
@@ -224,7 +225,7 @@ def test_snapshot_in_progress_is_unaffected_by_renewals(
     for name in ("a", "b", "c:s", "d:2/3"):
         locks.acquire_token("ann", name, ttl_ms=3_000)
     locks.acquire_token("bob", "e", ttl_ms=9_000)
-    expected = snapshot.encode(locks.machine)
+    expected = snapshot_codec.encode(locks.machine)
     writer = snapshot.SnapshotWriter(locks.machine)
     locks.advance_ms(1_000)
     assert locks.keepalive("ann").locks == 4
@@ -241,5 +242,5 @@ def test_snapshot_in_progress_is_unaffected_by_renewals(
             locks.advance_ms(5_000)
     while writer.step():
         pass
-    assert writer.data() == expected
+    assert b"".join(writer.parts()) == expected
     assert locks.machine.table.preserved is None

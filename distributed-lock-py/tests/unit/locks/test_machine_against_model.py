@@ -62,7 +62,7 @@ from lock_manager.core.locks.replies import (
     WithdrawDone,
     Withdrawn,
 )
-from lock_support import lock_invariants
+from lock_support import lock_invariants, snapshot_codec
 from lock_support.reference_model import LockSpec, Options, ReferenceModel
 
 pytestmark = pytest.mark.full
@@ -446,7 +446,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.writer is None)
     @rule()
     def start_snapshot(self) -> None:
-        self.expected = snapshot.encode(self.machine)
+        self.expected = snapshot_codec.encode(self.machine)
         self.writer = snapshot.SnapshotWriter(self.machine)
 
     @precondition(lambda self: self.writer is not None)
@@ -454,15 +454,15 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def finish_snapshot(self) -> None:
         while self.writer.step():
             pass
-        assert self.writer.data() == self.expected
+        assert b"".join(self.writer.parts()) == self.expected
         self.writer = None
 
     @rule()
     def restart_from_snapshot(self) -> None:
         self.writer = None
-        data = snapshot.encode(self.machine)
-        restored = snapshot.restore(data)
-        assert snapshot.encode(restored) == data
+        data = snapshot_codec.encode(self.machine)
+        restored = snapshot_codec.restore(data)
+        assert snapshot_codec.encode(restored) == data
         self.machine = restored
 
     @rule(distance=st.sampled_from([1, 1_000]))
@@ -481,7 +481,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule()
     def restore_backup_into_new_cluster(self) -> None:
         self.apply_empty_batch(0)
-        last_token, groups = snapshot.export_holds(snapshot.encode(self.machine))
+        last_token, groups = snapshot.export_holds(snapshot_codec.encode(self.machine))
         holds = tuple(hold for group in groups for hold in group)
         self.machine, self.model = LockMachine(), self.model.restored_copy()
         self.writer, self.first_tokens = None, {}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from lock_manager.core.locks import machine, snapshot, views
+from lock_manager.core.locks import machine, views
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
@@ -30,7 +30,7 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Renewed,
 )
-from lock_support import lock_invariants
+from lock_support import lock_invariants, snapshot_codec
 
 LOCK_COUNT = 40
 MAX_EXPIRATIONS = 4
@@ -155,9 +155,9 @@ def test_batches_from_first_release_keep_old_behavior(locks: ExpiringLocks) -> N
 
 def test_machine_restored_during_mass_expiry_behaves_identically(locks: ExpiringLocks) -> None:
     locks.apply(1_000)
-    restored = snapshot.restore(snapshot.encode(locks.machine))
+    restored = snapshot_codec.restore(snapshot_codec.encode(locks.machine))
     for at_ms in (1_000, 1_000, 1_005, 1_005):
         locks.index += 1
         batch = Batch(at_ms, [Keepalive(f"c{LOCK_COUNT - 1}")])
         assert locks.machine.apply(locks.index, batch) == restored.apply(locks.index, batch)
-    assert snapshot.encode(locks.machine) == snapshot.encode(restored)
+    assert snapshot_codec.encode(locks.machine) == snapshot_codec.encode(restored)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lock_manager.api.backup import RestoreBody, encode_backup, restore_command
 from lock_manager.api.errors import ApiError
-from lock_manager.core.locks import snapshot, views
+from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import LeaderStarted, RaiseTokens
 from lock_manager.core.locks.dedup import RETAIN_MS
 from lock_manager.core.locks.replies import (
@@ -23,11 +23,12 @@ from lock_manager.core.locks.replies import (
     Restored,
     RestoreInProgress,
 )
+from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver
 
 
 def take_backup(locks: MachineDriver, **changes: Any) -> RestoreBody:
-    data = b"".join(encode_backup(snapshot.encode(locks.machine)))
+    data = b"".join(encode_backup(snapshot_codec.encode(locks.machine)))
     return replace(msgspec.json.decode(data, type=RestoreBody), **changes)
 
 
@@ -62,7 +63,7 @@ def test_keepalive_reports_a_grant_that_the_backup_lacks(locks: MachineDriver) -
     restored.release("ann", "a")
     restored.acquire_token("cyd", "c")
     restored.release("cyd", "c")
-    restored.machine = snapshot.restore(snapshot.encode(restored.machine))
+    restored.machine = snapshot_codec.restore(snapshot_codec.encode(restored.machine))
     replies = [restored.keepalive(client) for client in ("ann", "bob", "bob", "cyd")]
     assert replies == [Renewed(0), LeaseLost(()), LeaseLost(()), Renewed(0)]
     restored.advance_ms(RETAIN_MS)
@@ -136,7 +137,7 @@ def test_interrupted_restore_rejects_clients_until_it_is_repeated(locks: Machine
     last = restore_command(replace(backup, holds=backup.holds[1:], part="last", request_id="r"))
     new_cluster = MachineDriver()
     new_cluster.apply(first)
-    new_cluster.machine = snapshot.restore(snapshot.encode(new_cluster.machine))
+    new_cluster.machine = snapshot_codec.restore(snapshot_codec.encode(new_cluster.machine))
     assert new_cluster.acquire("bob", "b") == RestoreInProgress()
     assert new_cluster.apply(replace(last, backup_id="another")) == [NotEmpty(1)]
     reply = new_cluster.apply(first, last)[1]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lock_manager.core.locks import snapshot
 from lock_manager.core.locks.commands import RULES_VERSION, Batch, Keepalive, RaiseTokens, Revoke
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Renewed
+from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver
 
 
@@ -23,7 +23,7 @@ def test_numbered_requests_have_no_session_until_sessions_are_enabled() -> None:
 def test_raised_tokens_fail_unknown_keepalives_since_version_3(rules: int) -> None:
     machine = LockMachine()
     machine.apply(1, Batch(0, [RaiseTokens(9)], rules=rules))
-    machine = snapshot.restore(snapshot.encode(machine))
+    machine = snapshot_codec.restore(snapshot_codec.encode(machine))
     replies = machine.apply(2, Batch(0, [Keepalive("bob")], rules=RULES_VERSION)).replies
     assert (replies == [Renewed(0)]) == (rules == 2)
     assert machine.required_rules == rules
@@ -41,5 +41,5 @@ def test_withdrawn_renewal_releases_the_hold_until_grants_are_counted() -> None:
 def test_snapshot_keeps_the_versions_that_a_leader_of_0_5_0_reads() -> None:
     machine = LockMachine()
     machine.apply(1, Batch(0, [Revoke("ann", "a")], rules=RULES_VERSION))
-    machine = snapshot.restore(snapshot.encode(machine))
+    machine = snapshot_codec.restore(snapshot_codec.encode(machine))
     assert (machine.required_rules, machine.supported_rules) == (3, RULES_VERSION)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lock_manager.core.locks import dedup, snapshot
+from lock_manager.core.locks import dedup
 from lock_manager.core.locks.commands import EnableSessions, Withdraw
 from lock_manager.core.locks.replies import (
     LeaseLost,
@@ -16,6 +16,7 @@ from lock_manager.core.locks.replies import (
     WithdrawDone,
     Withdrawn,
 )
+from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver
 
 
@@ -24,7 +25,7 @@ def key(number: int, session: int = 0) -> str:
 
 
 def reload(locks: MachineDriver) -> None:
-    locks.machine = snapshot.restore(snapshot.encode(locks.machine))
+    locks.machine = snapshot_codec.restore(snapshot_codec.encode(locks.machine))
 
 
 @pytest.fixture

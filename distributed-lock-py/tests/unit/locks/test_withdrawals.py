@@ -9,12 +9,13 @@ from itertools import permutations
 
 import pytest
 
-from lock_manager.core.locks import machine, snapshot
+from lock_manager.core.locks import machine
 from lock_manager.core.locks.commands import Batch, EnableGrantCounts
 from lock_manager.core.locks.dedup import RETAIN_MS
 from lock_manager.core.locks.replies import Acquired, Released, WithdrawDone, Withdrawn
 from lock_manager.core.locks.state import weight_of
 from lock_manager.core.locks.table import MAX_TOKENS_PER_HOLD
+from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver, parse_lock
 
 
@@ -26,7 +27,7 @@ def locks() -> MachineDriver:
 
 
 def reload(locks: MachineDriver) -> None:
-    locks.machine = snapshot.restore(snapshot.encode(locks.machine))
+    locks.machine = snapshot_codec.restore(snapshot_codec.encode(locks.machine))
 
 
 def assert_holds(locks: MachineDriver, lock: str, token: int) -> None:
@@ -134,6 +135,6 @@ def test_restarted_node_expires_the_same_hold_first(
     locks.acquire_token("bob", "b", ttl_ms=1_000)
     locks.acquire_token("ann", "a", ttl_ms=1_000, request_id="upgrade")
     locks.withdraw("ann", "upgrade")
-    for state in (snapshot.restore(snapshot.encode(locks.machine)), locks.machine):
+    for state in (snapshot_codec.restore(snapshot_codec.encode(locks.machine)), locks.machine):
         (expired,) = state.apply(locks.index + 1, Batch(1_000)).expired
         assert expired.lock_name == "a"

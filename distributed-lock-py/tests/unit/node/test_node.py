@@ -12,7 +12,6 @@ import pytest
 
 from lock_manager.api.errors import ApiError, NotLeaderError
 from lock_manager.config import parse
-from lock_manager.core.locks import snapshot
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,
@@ -42,6 +41,7 @@ from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreFailedError
 from lock_manager.vendor.nodekit.http.events import EventHub
+from lock_support import snapshot_codec
 from testkit.cluster import until
 
 OWNER = Owner("node1", 1, "127.0.0.1:7000", "127.0.0.1:8000")
@@ -205,7 +205,9 @@ async def test_unreadable_entry_halts_node(single_node: SingleNode) -> None:
 async def create_store_with_snapshot(path: Path, machine: LockMachine) -> None:
     """Create a store that contains only a snapshot of `machine`."""
     configuration = Configuration((Member(node_id=1),))
-    stored_snapshot = Snapshot(machine.applied_index, 1, configuration, snapshot.encode(machine))
+    stored_snapshot = Snapshot(
+        machine.applied_index, 1, configuration, snapshot_codec.encode(machine)
+    )
     durable = asyncio.Event()
     store = Store.open(path, OWNER)
     store.start(lambda seq: durable.set(), lambda error: None)

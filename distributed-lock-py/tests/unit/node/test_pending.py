@@ -38,6 +38,10 @@ class Harness:
         command = Acquire(client, LOCK, 10_000, 0, request_id)
         return self.proposals.submit(command, future)
 
+    def has_pending_requests(self) -> bool:
+        proposals = self.proposals
+        return bool(proposals.has_unproposed or proposals.batches_in_flight or proposals._queued)
+
     def propose(self) -> None:
         requests = self.proposals.take_batch()
         self.index += 1
@@ -97,7 +101,7 @@ async def test_request_abandoned_in_queue_is_canceled() -> None:
     harness.proposals.submit(follow_up[0], None)
     harness.propose_and_commit()
     assert not harness.machine.table.waiters
-    assert harness.proposals.pending_count == 0
+    assert not harness.has_pending_requests()
 
 
 async def test_request_abandoned_in_flight_is_canceled_once_queued() -> None:
@@ -173,7 +177,7 @@ async def test_error_is_definite_only_if_batch_was_overwritten() -> None:
         assert isinstance(error, ApiError)
         assert (error.status, error.details) == (503, {"definite": definite})
     assert isinstance(in_inbox.listener.exception(), NotLeaderError)
-    assert harness.proposals.pending_count == 0
+    assert not harness.has_pending_requests()
 
 
 async def test_batch_and_inbox_sizes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:

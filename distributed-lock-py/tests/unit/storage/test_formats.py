@@ -46,7 +46,7 @@ import msgspec
 import pytest
 
 from lock_manager.api.backup import RestoreBody, restore_command
-from lock_manager.core.locks import snapshot, views
+from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
     Acquire,
     Batch,
@@ -69,6 +69,7 @@ from lock_manager.core.locks.replies import (
 from lock_manager.core.raft import EntryKind, RaftConfig, RaftCore, RestoredState
 from lock_manager.core.raft.messages import Configuration
 from lock_manager.storage import Owner, Store
+from lock_support import snapshot_codec
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 DAY_MS = 86_400_000
@@ -171,7 +172,7 @@ def batches(restored: RestoredState) -> list[Batch]:
 
 def replay(restored: RestoredState) -> LockMachine:
     """Restore the snapshot and apply the rest of the log."""
-    machine = snapshot.restore(restored.snapshot.data)
+    machine = snapshot_codec.restore(restored.snapshot.data)
     assert len(machine.table.locks) == 6
     for entry in restored.entries:
         if entry.index > restored.snapshot.index and entry.kind is EntryKind.COMMAND:
@@ -224,7 +225,7 @@ def describe_locks(machine: LockMachine) -> dict[str, object]:
 async def test_third_format_is_readable(tmp_path: Path) -> None:
     shutil.unpack_archive(FIXTURES / "third-format.zip", tmp_path)
     store = open_store(tmp_path / "node1")
-    machine = snapshot.restore(store.restored.snapshot.data)
+    machine = snapshot_codec.restore(store.restored.snapshot.data)
     for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
         machine.apply(index, batch)
     await store.close()
@@ -256,7 +257,7 @@ def describe_holds(machine: LockMachine) -> list[tuple[str, str, str, bool]]:
 async def test_fourth_format_is_readable(tmp_path: Path) -> None:
     shutil.unpack_archive(FIXTURES / "fourth-format.zip", tmp_path)
     store = open_store(tmp_path / "node1")
-    machine = snapshot.restore(store.restored.snapshot.data)
+    machine = snapshot_codec.restore(store.restored.snapshot.data)
     assert machine.data_loss is not None
     for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
         machine.apply(index, batch)
@@ -280,7 +281,7 @@ async def test_latest_formats_are_readable(tmp_path: Path, name: str, token_floo
 async def test_seventh_format_is_readable(tmp_path: Path) -> None:
     shutil.unpack_archive(FIXTURES / "seventh-format.zip", tmp_path)
     store = open_store(tmp_path / "node1")
-    machine = snapshot.restore(store.restored.snapshot.data)
+    machine = snapshot_codec.restore(store.restored.snapshot.data)
     assert list(machine.table.keepers) == [("a", 1)]
     for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
         machine.apply(index, batch)
@@ -294,7 +295,7 @@ async def test_seventh_format_is_readable(tmp_path: Path) -> None:
 async def test_eighth_format_is_readable(tmp_path: Path) -> None:
     shutil.unpack_archive(FIXTURES / "eighth-format.zip", tmp_path)
     store = open_store(tmp_path / "node1")
-    machine = snapshot.restore(store.restored.snapshot.data)
+    machine = snapshot_codec.restore(store.restored.snapshot.data)
     assert len(machine.reply_cache.sessions) == 1
     for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
         machine.apply(index, batch)
@@ -309,7 +310,9 @@ async def test_eighth_format_is_readable(tmp_path: Path) -> None:
 async def test_ninth_format_is_readable(tmp_path: Path, name: str) -> None:
     shutil.unpack_archive(FIXTURES / "ninth-format.zip", tmp_path)
     store = open_store(tmp_path / name)
-    machine = LockMachine() if name == "log" else snapshot.restore(store.restored.snapshot.data)
+    machine = (
+        LockMachine() if name == "log" else snapshot_codec.restore(store.restored.snapshot.data)
+    )
     for index, batch in enumerate(batches(store.restored), machine.applied_index + 1):
         machine.apply(index, batch)
     await store.close()

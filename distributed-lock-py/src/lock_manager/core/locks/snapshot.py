@@ -1,6 +1,6 @@
 """Serialization of the lock state machine.
 
-`restore(encode(machine))` behaves exactly like `machine` for all later batches.
+A machine that is restored from a snapshot behaves exactly like the original for all later batches.
 
 Encoding or decoding a million locks takes seconds, so both are done in small steps. A
 `SnapshotWriter` captures the state at the time of its creation, while the machine keeps applying
@@ -101,7 +101,7 @@ ROWS_PER_STEP = 500
 class SnapshotWriter:
     """An incremental encoder for a snapshot of a running machine.
 
-    Call `step` until it returns false, and then call `data`. The machine may apply entries between
+    Call `step` until it returns false, and then call `parts`. The machine may apply entries between
     steps. A machine can have only one writer at a time.
 
     Attributes:
@@ -190,10 +190,6 @@ class SnapshotWriter:
         """Detach from the machine. Call this to abandon an unfinished snapshot."""
         self._machine.table.preserved = None
 
-    def data(self) -> bytes:
-        """Return the encoded snapshot. Call this only after the last step."""
-        return b"".join(self.parts())
-
     def parts(self) -> list[bytes]:
         """Return the snapshot as parts whose concatenation is a MessagePack `_Snapshot`.
 
@@ -219,14 +215,6 @@ class SnapshotWriter:
 def _array_header(length: int) -> bytes:
     """Return a MessagePack "array 32" header."""
     return b"\xdd" + length.to_bytes(4, "big")
-
-
-def encode(machine: LockMachine) -> bytes:
-    """Encode a snapshot in one call."""
-    writer = SnapshotWriter(machine)
-    while writer.step():
-        pass
-    return writer.data()
 
 
 class SnapshotReader:
@@ -312,18 +300,6 @@ class SnapshotReader:
             client.lost = client.lost or {}
             client.lost[lock_name] = until_ms
             machine.lost_holds.append((until_ms, client_id, lock_name))
-
-
-def restore(data: bytes) -> LockMachine:
-    """Decode a snapshot in one call.
-
-    Raises:
-        SnapshotError: The data is not a valid snapshot. A node with such a store must not start.
-    """
-    reader = SnapshotReader(data)
-    while reader.step():
-        pass
-    return reader.machine
 
 
 def export_holds(data: bytes) -> tuple[int, Iterator[list[RestoredHold]]]:
