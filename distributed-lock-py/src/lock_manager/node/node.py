@@ -458,7 +458,7 @@ class LockNode:
                 self._propose()
                 self.service.reads.flush(core.read_index)
             while core.has_effects:
-                self._carry_out(core.drain(), self.links, deadline_s)
+                self._carry_out(core.drain(), deadline_s)
             if is_scheduled and core.is_leader and not self._proposals.is_busy:
                 self._store.commit_now()  # No other request could share the fsync.
             self._set_timer()
@@ -469,11 +469,11 @@ class LockNode:
             log.exception("unexpected error: this is a bug, or this version cannot read the log")
             self.halt(f"cannot continue after {type(error).__name__}: {error}")
 
-    def _carry_out(self, effects: Effects, links: PeerTransport, deadline_s: float) -> None:
+    def _carry_out(self, effects: Effects, deadline_s: float) -> None:
         if effects.messages:
-            links.send(effects.messages)
+            self.links.send(effects.messages)
             if self.raft_observer is not None:
-                self.raft_observer.record(effects.messages, links.connected)
+                self.raft_observer.record(effects.messages, self.links.connected)
         if effects.persist is not None:
             self._store.submit(effects.persist, is_busy_leader=self._proposals.is_busy)
         if effects.restore is not None:

@@ -55,11 +55,6 @@ class PendingRequest:
         self.ticket = 0  # Nonzero once the request has been queued for a lock.
         self.notification: GrantNotification | None = None
 
-    def fail(self, error: Exception) -> None:
-        """Pass an error to the listener, if it is still waiting."""
-        if self.listener is not None and not self.listener.done():
-            self.listener.set_exception(error)
-
 
 class ProposedBatch(msgspec.Struct, frozen=True):
     """A batch that this leader has proposed but not applied yet."""
@@ -241,7 +236,8 @@ class Proposals:
     @staticmethod
     def _fail(requests: Iterable[PendingRequest], error: Exception) -> None:
         for request in requests:
-            request.fail(error)
+            if request.listener is not None and not request.listener.done():
+                request.listener.set_exception(error)
 
 
 def leadership_lost_error(*, definite: bool) -> ApiError:

@@ -35,7 +35,6 @@ class SnapshotManager:
         # The callers of `capture` that wait for the current writer, and for the next one.
         self._captures: list[asyncio.Future[bytes]] = []
         self._next_captures: list[asyncio.Future[bytes]] = []
-        self._machine: LockMachine | None = None  # The machine of the current writer.
         self._index = 0  # The index of the snapshot that is being read.
 
     @property
@@ -49,12 +48,10 @@ class SnapshotManager:
         return self._reader is not None
 
     def start_writing(self, machine: LockMachine) -> None:
-        """Start encoding a snapshot of the machine's current state."""
-        if self._writer is not None:
-            self._writer.close()
-        self._captures += self._next_captures
+        """Start encoding a snapshot of the machine's current state. `is_writing` must be false."""
+        self._captures = self._next_captures
         self._next_captures = []
-        self._machine, self._writer = machine, SnapshotWriter(machine)
+        self._writer = SnapshotWriter(machine)
         self._loop.call_soon(self._write_step, self._writer)
 
     def capture(self, machine: LockMachine) -> asyncio.Future[bytes]:
@@ -72,7 +69,7 @@ class SnapshotManager:
         """Abandon the snapshot that is being encoded, if any."""
         if self._writer is not None:
             self._writer.close()
-        self._machine = self._writer = None
+        self._writer = None
         for future in (*self._captures, *self._next_captures):
             if not future.done():
                 future.set_exception(SnapshotAbandonedError())
@@ -91,13 +88,13 @@ class SnapshotManager:
     def _finish_writing(self, writer: SnapshotWriter, data: bytes) -> None:
         if self._writer is not writer:
             return
-        machine, captures = self._machine, self._captures
-        self._machine, self._writer, self._captures = None, None, []
+        self._writer = None
+        captures, self._captures = self._captures, []
         for future in captures:
             if not future.done():
                 future.set_result(data)
-        if self._next_captures and machine is not None:
-            self.start_writing(machine)
+        if self._next_captures:
+            self.start_writing(writer.machine)
         self._on_encoded(writer.index, data)
 
     def start_reading(self, index: int, data: bytes) -> None:

@@ -199,11 +199,7 @@ class Store:
             return
         self._inline_batch.append(write)
         if len(self._inline_batch) == 1:
-            self._loop.call_soon(self._commit_inline)
-
-    def commit_now(self) -> None:
-        """Commit the writes that the event loop would commit in its next iteration, if any."""
-        self._commit_inline()
+            self._loop.call_soon(self.commit_now)
 
     def bind_peer(self, peer: PeerIdentity) -> None:
         """Store the identity of a peer. It becomes durable before any later write."""
@@ -233,7 +229,8 @@ class Store:
             self._queue.extend(items)
             self._condition.notify()
 
-    def _commit_inline(self) -> None:
+    def commit_now(self) -> None:
+        """Commit the writes that the event loop would commit in its next iteration, if any."""
         batch = self._inline_batch
         if not batch or self._failed:
             return  # The thread has taken over the batch, or the store has failed.

@@ -106,12 +106,13 @@ class SnapshotWriter:
 
     Attributes:
         index: The last log entry that the snapshot includes.
+        machine: The machine that is being encoded.
     """
 
     def __init__(self, machine: LockMachine) -> None:
         table = machine.table
         self.index = machine.applied_index
-        self._machine = machine
+        self.machine = machine
         self._locks = list(table.locks.values())
         self._reply_blocks = deque(machine.reply_cache.freeze())  # Those not encoded yet.
         self._lock_chunks: list[bytes] = []
@@ -188,7 +189,7 @@ class SnapshotWriter:
 
     def close(self) -> None:
         """Detach from the machine. Call this to abandon an unfinished snapshot."""
-        self._machine.table.preserved = None
+        self.machine.table.preserved = None
 
     def parts(self) -> list[bytes]:
         """Return the snapshot as parts whose concatenation is a MessagePack `_Snapshot`.

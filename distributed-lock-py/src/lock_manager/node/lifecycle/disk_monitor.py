@@ -46,7 +46,6 @@ class DiskMonitor(DiskReport):
         super().__init__(path, slow_ms=int(SLOW_S * 1000), when_full="rejecting new locks")
         self._core = core
         self._store = store
-        self._path = path
         self._max_silence_ms = max_silence_ms
         self._append_entry = append_entry
         # The first entry after this leader's disk became slow, or None if it is not slow. Only a
@@ -125,9 +124,9 @@ class DiskMonitor(DiskReport):
         """Describe each current problem of the disk."""
         warnings = super().warnings()
         if self._store.is_rewriting:
-            warnings.append(f"The store in {self._path} is damaged and is being rewritten")
+            warnings.append(f"The store in {self._directory} is damaged and is being rewritten")
         elif self._store.damage_count:
             warnings.append(
-                f"The store in {self._path} was damaged and has been rewritten. Check the disk"
+                f"The store in {self._directory} was damaged and has been rewritten. Check the disk"
             )
         return warnings
