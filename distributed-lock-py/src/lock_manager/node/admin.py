@@ -140,7 +140,7 @@ class AdminOperations:
         for other in configuration.members:
             if self._directory.raft_addr(other) == raft_addr:
                 # The links to the two members would keep replacing each other at that address.
-                owner = self._directory.name(other.node_id) or f"node {other.node_id}"
+                owner = self._directory.display_name(other.node_id)
                 detail = f"{raft_addr} belongs to {owner}. Remove that member first"
                 raise ApiError(409, "Address in use", detail=detail)
         position = self._directory.free_position(configuration, name, raft_addr)
@@ -183,7 +183,7 @@ class AdminOperations:
                     409,
                     "Removal would lose the majority",
                     status="majority",
-                    nodes=[self._directory.name(each) or f"node {each}" for each in missing],
+                    nodes=[self._directory.display_name(each) for each in missing],
                     detail="Start or remove the listed nodes first, or force the removal with "
                     "--force or the field `force`",
                 )

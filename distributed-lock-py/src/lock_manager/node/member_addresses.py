@@ -27,9 +27,11 @@ class MemberDirectory:
 
     def name(self, position: int) -> str | None:
         """Return the `--id` of the node at `position`, or `None` before first contact."""
-        if position == self._config.position:
-            return self._config.node_id
         return self._registry.name(position) or None
+
+    def display_name(self, position: int) -> str:
+        """Return the name of the node at `position`, or a placeholder if it is unknown."""
+        return self.name(position) or f"node {position}"
 
     def find(self, configuration: Configuration, name: str) -> Member | None:
         """Return the member with this name, or `None`."""

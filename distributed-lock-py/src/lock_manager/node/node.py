@@ -260,7 +260,7 @@ class LockNode:
         )
         self.admission = Admission(config, self._core, self._directory, self.admin)
         self.raft_observer = (
-            RaftObserver(self._core, self._reporter.name, self._now_ms)
+            RaftObserver(self._core, self._directory.display_name, self._now_ms)
             if config.classroom
             else None
         )
@@ -275,8 +275,12 @@ class LockNode:
         self._check_health()
         self._flushes.wake()
         if self._config.classroom:
-            reporter, heartbeat_ms = self._reporter, self._config.heartbeat_ms
-            trace = TimerTrace(self._core, heartbeat_ms, reporter.name, reporter.explainer.step)
+            trace = TimerTrace(
+                self._core,
+                self._config.heartbeat_ms,
+                self._directory.display_name,
+                self._reporter.explainer.step,
+            )
             self._trace_timers(trace)
 
     async def stop(self) -> None:

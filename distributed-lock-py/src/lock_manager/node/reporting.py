@@ -65,13 +65,11 @@ class Reporter:
 
     def on_notification(self, notification: Notification) -> None:
         """Report a notification from the Raft core."""
-        text = explain.describe_notification(notification, self.name) or ""
+        text = explain.describe_notification(notification, self._directory.display_name) or ""
         match notification:
-            case ElectionStarted():
+            case ElectionStarted() | VoteDecided() | VoteCounted():
                 # Without a majority, an election for the same term starts several times per second,
                 # so log it through the explainer, which limits repeated messages.
-                self.explainer.event(text)
-            case VoteDecided() | VoteCounted():
                 self.explainer.event(text)
             case CommitAdvanced() | EntriesAppended() | EntriesRejected():
                 self.explainer.step(text)
@@ -99,10 +97,6 @@ class Reporter:
                 )
             case _:
                 pass
-
-    def name(self, position: int) -> str:
-        """Return the name of the node at `position`, or a placeholder if it is unknown."""
-        return self._directory.name(position) or f"node {position}"
 
     def _log_error(self, message: str) -> None:
         if (text := self._rate_limiter.filter(message, monotonic())) is not None:

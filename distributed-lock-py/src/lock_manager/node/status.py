@@ -97,7 +97,7 @@ class NodeMonitor:
         urls = {}
         for member in self._directory.known_members(self._core.configuration):
             if member.node_id != self._config.position:
-                name = self._directory.name(member.node_id) or f"node {member.node_id}"
+                name = self._directory.display_name(member.node_id)
                 urls[name] = f"{self._config.scheme}://{self._directory.http_addr(member)}"
         return urls
 
@@ -180,8 +180,7 @@ def peer_status(
 def no_leader_reason(core: RaftCore, directory: MemberDirectory, links: PeerTransport) -> str:
     """Return the likely reason why there is no leader, or an empty string."""
     unreachable = ", ".join(
-        f"{directory.name(position) or f'node {position}'} at {links.address(position)} "
-        f"({failure.text})"
+        f"{directory.display_name(position)} at {links.address(position)} ({failure.text})"
         for position, failure in links.failures.items()
     )
     if core.is_bootstrapping:
