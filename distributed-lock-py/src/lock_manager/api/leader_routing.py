@@ -6,6 +6,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from typing import Any
 
+import msgspec
+
 from lock_manager.api.errors import NotLeaderError, redirect_to_leader
 from lock_manager.vendor.nodekit.config.nat import Nat
 from lock_manager.vendor.nodekit.http.application import run_handler
@@ -18,17 +20,14 @@ _WAITING_PATHS = ("/acquire", "/watch")
 _CONNECTIONS_PER_FORWARD = 2  # One from the client and one to the leader.
 
 
-class WaiterLimit:
+class WaiterLimit(msgspec.Struct, eq=False):
     """A limit on the connections that are used by waiting acquires and watches.
 
     Waiters must not use up all connections, because holders need one to release their locks.
     """
 
-    __slots__ = ("limit", "waiting")
-
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.waiting = 0
+    limit: int
+    waiting: int = 0
 
     def check(self) -> None:
         """Raise `ApiError` (503) if no further request may wait."""

@@ -30,30 +30,24 @@ MAX_BATCH_COMMANDS = 1024
 MAX_INBOX_REQUESTS = 50_000  # Further requests are rejected.
 
 
-class GrantNotification:
+class GrantNotification(msgspec.Struct, eq=False):
     """A grant that is being sent, and the number of its requests whose client is still connected.
 
     Retries of one request can share a grant. The grant is undelivered once the count drops to 0.
     """
 
-    __slots__ = ("grant", "listener_count")
-
-    def __init__(self, grant: Acquired, listener_count: int) -> None:
-        self.grant = grant
-        self.listener_count = listener_count
+    grant: Acquired
+    listener_count: int
 
 
-class PendingRequest:
+class PendingRequest(msgspec.Struct, eq=False):
     """One write request that has not been completed yet."""
 
-    __slots__ = ("abandoned", "command", "listener", "notification", "ticket")
-
-    def __init__(self, command: Command, listener: Listener | None) -> None:
-        self.command = command
-        self.listener = listener  # None for commands that the leader proposes itself.
-        self.abandoned = False
-        self.ticket = 0  # Nonzero once the request has been queued for a lock.
-        self.notification: GrantNotification | None = None
+    command: Command
+    listener: Listener | None  # None for commands that the leader proposes itself.
+    abandoned: bool = False
+    ticket: int = 0  # Nonzero once the request has been queued for a lock.
+    notification: GrantNotification | None = None
 
 
 class ProposedBatch(msgspec.Struct, frozen=True):

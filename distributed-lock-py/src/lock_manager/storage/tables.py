@@ -71,21 +71,16 @@ def entry_checksum(index: int, term: int, kind: int, payload: bytes, commits: in
     return zlib.crc32(payload, zlib.crc32(b"%d %d %d %d" % (index, term, kind, commits)))
 
 
-class StoreState:
+class StoreState(msgspec.Struct, eq=False):
     """The bounds of the stored log, the hard state and the commit count.
 
     This is an in-memory copy of the `state` row, updated with any entries appended since.
     """
 
-    __slots__ = ("commits", "first_index", "hard_state", "last_index")
-
-    def __init__(
-        self, hard_state: HardState, first_index: int, last_index: int, commits: int
-    ) -> None:
-        self.commits = commits
-        self.hard_state = hard_state
-        self.first_index = first_index
-        self.last_index = last_index  # Equals first_index - 1 if there are no entries.
+    hard_state: HardState
+    first_index: int
+    last_index: int  # Equals first_index - 1 if there are no entries.
+    commits: int
 
     def copy(self) -> StoreState:
         """Return a copy, which can be restored after a rollback."""
