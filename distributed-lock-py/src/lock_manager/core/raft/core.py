@@ -412,6 +412,11 @@ class RaftCore:
         return self.state.commit_index
 
     @property
+    def delivered_index(self) -> int:
+        """The index of the last entry returned in `Effects.committed`."""
+        return self.state.delivered_index
+
+    @property
     def last_index(self) -> int:
         """The index of the last entry in the log."""
         return self.state.log.last_index
@@ -435,6 +440,11 @@ class RaftCore:
     def configuration(self) -> Configuration:
         """The configuration in effect, which may not be committed yet."""
         return self.state.members.configuration
+
+    @property
+    def configuration_index(self) -> int:
+        """The log index of the configuration in effect."""
+        return self.state.members.index
 
     @property
     def stamp_ms(self) -> int:
