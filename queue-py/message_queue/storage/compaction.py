@@ -274,7 +274,7 @@ class Compactor:
             has_new_garbage = is_full and self._index.count() < put_count
             if asyncio.get_running_loop().time() < retry_s and not has_new_garbage:
                 return False
-        segment_bytes, includes_open = self._log.segment_bytes, self._includes_open_segment()
+        segment_bytes, includes_open = self._log.space.segment_bytes, self._includes_open_segment()
         candidates = [n for n in self._log.sizes if includes_open or n != self._log.segment]
         live_bytes = sum(self._live_bytes(segment) for segment in candidates)
         dead_bytes = sum(self._log.sizes[segment] for segment in candidates) - live_bytes
@@ -307,7 +307,7 @@ class Compactor:
             await self._barrier()
         await self.compact()
         freed_bytes = size_before - sum(self._log.sizes.values())
-        has_gain = freed_bytes > min(size_before, self._log.segment_bytes) // 10
+        has_gain = freed_bytes > min(size_before, self._log.space.segment_bytes) // 10
         retry_s = asyncio.get_running_loop().time() + _NO_GAIN_PAUSE_S
         self._retry = None if has_gain else (retry_s, put_count)
 
@@ -340,7 +340,7 @@ class Compactor:
             return True
         if self._log.block_reason is WriteBlockReason.FULL:
             return live_bytes < MIN_LIVE_FRACTION_WHEN_FULL * size
-        return live_bytes < MIN_LIVE_FRACTION * size or size * 2 < self._log.segment_bytes
+        return live_bytes < MIN_LIVE_FRACTION * size or size * 2 < self._log.space.segment_bytes
 
     async def _rewrite(self, segment: int) -> None:
         """Copy the live puts of a closed segment to the end of the log."""

@@ -164,12 +164,8 @@ class Block:
                 del column[:dead]
             return
         live_positions = [position for position, length in enumerate(self.lengths) if length]
-        self.rows = array("H", [self.rows[position] for position in live_positions])
-        self.frames = array("Q", [self.frames[position] for position in live_positions])
-        self.sizes = array("I", [self.sizes[position] for position in live_positions])
-        self.kinds = array("I", [self.kinds[position] for position in live_positions])
-        self.times = array("Q", [self.times[position] for position in live_positions])
-        self.lengths = array("I", [self.lengths[position] for position in live_positions])
+        for column in self.columns():
+            column[:] = array(column.typecode, [column[position] for position in live_positions])
 
 
 class SegmentUsage(Struct, gc=False):
@@ -297,7 +293,16 @@ class Index:
         if indexed_row is None:
             return None
         block, position = indexed_row
-        return self._location(block, position)
+        locator = block.frames[position] << 32 | block.lengths[position]
+        kind = block.kinds[position]
+        if not kind:
+            return Location(
+                locator, block.sizes[position], None, (block.extras or {})[block.rows[position]]
+            )
+        plain = PlainMeta(
+            self.names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, block.times[position]
+        )
+        return Location(locator, block.sizes[position], plain, b"")
 
     def locator(self, partition: int, lsn: int) -> int | None:
         """Return the locator of a put's frame, or None if the put is not indexed."""
@@ -422,18 +427,6 @@ class Index:
             return None
         position = block.find(lsn & _ROW_MASK)
         return (block, position) if position >= 0 and block.lengths[position] else None
-
-    def _location(self, block: Block, position: int) -> Location:
-        locator = block.frames[position] << 32 | block.lengths[position]
-        kind = block.kinds[position]
-        if not kind:
-            return Location(
-                locator, block.sizes[position], None, (block.extras or {})[block.rows[position]]
-            )
-        plain = PlainMeta(
-            self.names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, block.times[position]
-        )
-        return Location(locator, block.sizes[position], plain, b"")
 
     def _clear(self, block: Block, position: int, row: int) -> None:
         """Mark a row as dead, unless it already is."""

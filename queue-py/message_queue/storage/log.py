@@ -168,7 +168,8 @@ class SegmentLog(Generic[T]):
         self._wake = asyncio.Event()
         self._file: AsyncFileIO | None = None
         self._descriptor = -1
-        self._segment = 0
+        self.segment = 0
+        """The number of the segment being written."""
         self._synced_size = 0
         self._loop = asyncio.get_running_loop()
         self._flush_scheduled = False
@@ -208,7 +209,7 @@ class SegmentLog(Generic[T]):
         """Open a segment after `last_segment` and those in `sizes`, and start the tasks."""
         self.sizes = dict(sorted(sizes.items()))
         self.crcs = dict(crcs)
-        self._segment = max((last_segment, *self.sizes))
+        self.segment = max((last_segment, *self.sizes))
         await self._next_segment()
         await self.check_space()
         self._writer = halting("the log's writer", self.halt).spawn(self._write_loop())
@@ -276,14 +277,14 @@ class SegmentLog(Generic[T]):
         """The `log_position` of the part of the log that survives a power failure."""
         if self._fsync is NEVER:
             return 0
-        return segments.log_position({**self.sizes, self._segment: self._synced_size})
+        return segments.log_position({**self.sizes, self.segment: self._synced_size})
 
     async def check_files(self) -> tuple[set[int], bool]:
         """Return the closed segments that are missing, and whether the open one has lost its path.
 
         In the second case, the next batch first restores the open segment from its descriptor.
         """
-        file, descriptor, segment = self._file, self._descriptor, self._segment
+        file, descriptor, segment = self._file, self._descriptor, self.segment
         closed = {number for number in self.sizes if number != segment or file is None}
 
         def check() -> tuple[list[int], bool]:
@@ -296,7 +297,7 @@ class SegmentLog(Generic[T]):
 
     def _restore_if_lost(self) -> bool:
         """Restore the open segment if its path no longer leads to it. This blocks."""
-        path = segment_path(self.directory, self._segment)
+        path = segment_path(self.directory, self.segment)
         if not is_lost(path, self._descriptor):
             return False
         if self._has_moved():
@@ -324,7 +325,7 @@ class SegmentLog(Generic[T]):
 
     async def delete(self, segment: int, remove: Callable[[Path], None] | None = None) -> None:
         """Delete a closed segment, or pass its path to `remove`. The open segment is kept."""
-        if (segment == self._segment and self._file is not None) or segment not in self.sizes:
+        if (segment == self.segment and self._file is not None) or segment not in self.sizes:
             return
         del self.sizes[segment]
         self.crcs.pop(segment, None)
@@ -356,16 +357,6 @@ class SegmentLog(Generic[T]):
     def block_reason(self) -> WriteBlockReason | None:
         """The reason why the disk accepts no new messages, or None if it does."""
         return self.space.block_reason
-
-    @property
-    def segment_bytes(self) -> int:
-        """The size at which a new segment is started."""
-        return self.space.segment_bytes
-
-    @property
-    def segment(self) -> int:
-        """The number of the segment being written."""
-        return self._segment
 
     async def close(self) -> None:
         """Write and sync the waiting records, then stop. Do not wait for a full disk to recover."""
@@ -544,7 +535,7 @@ class SegmentLog(Generic[T]):
         """Update the segment's size and CRC, and report a stored batch to `on_durable`."""
         if self._halted:  # A sync of earlier records can fail while this batch is in flight.
             return
-        segment = self._segment
+        segment = self.segment
         offset = start = self.sizes[segment]
         written = []
         for framed, token in batch:
@@ -564,13 +555,13 @@ class SegmentLog(Generic[T]):
 
     def _would_overflow(self, extra_bytes: int) -> bool:
         """Return whether writing `extra_bytes` more requires a new segment."""
-        size = self.sizes[self._segment]
+        size = self.sizes[self.segment]
         too_long = size + extra_bytes > self.space.segment_bytes or self._rotate
         return (size > len(HEADER) and too_long) or self._is_file_lost
 
     def _write_position(self) -> tuple[int, int, int, int]:
         """Return the open segment's descriptor, number, size and CRC."""
-        segment = self._segment
+        segment = self.segment
         return self._descriptor, segment, self.sizes[segment], self.crcs[segment]
 
     def _store_batch(self, data: bytes, descriptor: int, segment: int, size: int, crc: int) -> int:
@@ -599,7 +590,7 @@ class SegmentLog(Generic[T]):
                 await self._extent.start()
             await self._file.close()
             self._file = None
-        number = self._segment + 1
+        number = self.segment + 1
         path = segment_path(self.directory, number)
         file = await aiofiles.open(path, "w+b", buffering=0, executor=self._write_thread)
         try:
@@ -611,7 +602,7 @@ class SegmentLog(Generic[T]):
             await file.close()
             await wrap(unlink)(path, missing_ok=True, executor=self._write_thread)
             raise OSError(getattr(error, "errno", None) or errno.EIO, str(error)) from error
-        self._file, self._descriptor, self._segment = file, file.fileno(), number
+        self._file, self._descriptor, self.segment = file, file.fileno(), number
         self._rotate = self._is_file_lost = False
         self.sizes[number] = self._synced_size = len(HEADER)
         self.crcs[number] = crc
@@ -624,7 +615,7 @@ class SegmentLog(Generic[T]):
         if self._fsync is INTERVAL:  # The periodic sync covers only the open segment.
             await self._sync_now()
         file, self._file = self._file, None
-        good_size = self.sizes[self._segment]
+        good_size = self.sizes[self.segment]
         # Truncation is not needed for safety, because the batch is written again and a duplicate
         # record is harmless. It only avoids a false report of damage at the next startup.
         truncate = wrap(os.ftruncate)
@@ -634,12 +625,12 @@ class SegmentLog(Generic[T]):
             await file.close()
         if good_size == len(HEADER):
             with suppress(OSError):
-                await self.delete(self._segment)
+                await self.delete(self.segment)
 
     async def _sync_now(self) -> None:
-        if self._file is None or self._synced_size == self.sizes[self._segment]:
+        if self._file is None or self._synced_size == self.sizes[self.segment]:
             return
-        segment, size = self._segment, self.sizes[self._segment]
+        segment, size = self.segment, self.sizes[self.segment]
         sync_data = wrap(segments.sync_data)
         try:
             await sync_data(self._file.fileno(), executor=self._write_thread)
@@ -647,7 +638,7 @@ class SegmentLog(Generic[T]):
             self.halt(f"fdatasync failed ({error}); records already confirmed may be lost")
             return
         self.syncs += 1
-        if segment == self._segment:
+        if segment == self.segment:
             self._synced_size = size
 
     def halt(self, reason: str) -> None:

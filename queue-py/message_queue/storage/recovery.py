@@ -24,7 +24,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
 from zlib import crc32
 
 from message_queue.core.ids import pack_lsn, unpack_lsn
@@ -113,21 +112,16 @@ class RecoveryResult:
     salvages: bool = False
     """Whether records are kept even if the seal or checkpoint that they depend on is lost."""
 
+    def record_damage(self, segment: int, start: int, end: int) -> None:
+        """Record a damaged byte range, which the checkpoints replayed so far do not cover."""
+        self.damaged.setdefault(segment, []).append((start, end))
+        self.checkpointed.clear()
+
     def withdraw_all(self) -> None:
         """Withdraw every partition, because the node has confirmed records that the log lacks."""
         for state in self.states.values():
             self.withdrawn.append(WithdrawRecord(state.partition, ()))
             state.apply(self.withdrawn[-1])
-
-
-class _Segment(NamedTuple):
-    """A segment that is about to be replayed."""
-
-    number: int
-    data: bytes
-    minimum_size: int
-    """The number of bytes that are known to have been reported as stored."""
-    is_last: bool
 
 
 def prepare_log(directory: Path, recovered: RecoveryResult) -> None:
@@ -186,7 +180,6 @@ def read_log(directory: Path, min_segment: int = 0, *, salvages: bool = False) -
                 segment_end.segment: segment_end.crc for segment_end in stored_snapshot.end.marks
             }
             replay_from = stored_snapshot.end.replay_from
-    checkpointed = recovered.checkpointed
     minimum_sizes, prefixes, unlisted = extent.read_extent(directory, numbers)
     if min_segment > max((*numbers, *minimum_sizes), default=0):
         minimum_sizes[min_segment] = len(HEADER)
@@ -201,19 +194,25 @@ def read_log(directory: Path, min_segment: int = 0, *, salvages: bool = False) -
     for number, data, crc in _load_segments(directory, numbers, segment_ends):
         offset = replay_from[1] if number == replay_from[0] else 0
         recovered.crcs[number] = crc
-        segment = _Segment(number, data, minimum_sizes.get(number, 0), number == numbers[-1])
-        _read_segment(recovered, directory, segment, offset, checkpointed)
+        _read_segment(
+            recovered,
+            directory,
+            number,
+            data,
+            offset,
+            minimum_size=minimum_sizes.get(number, 0),
+            is_last=number == numbers[-1],
+        )
         prefix = prefixes.get(number)
         if prefix and number not in recovered.damaged and not _starts_with(data, crc, prefix):
             # All frames are valid, but they are not the ones that were written here.
-            recovered.damaged[number] = [(0, prefix.size)]
-            checkpointed.clear()
+            recovered.record_damage(number, 0, prefix.size)
     for number in recovered.missing:
         del recovered.sizes[number], recovered.crcs[number]
     if salvages:
         _hold_orphans(recovered)
     _prune(recovered)
-    _withdraw(recovered, checkpointed)
+    _withdraw(recovered, recovered.checkpointed)
     _withdraw_ahead(recovered, snapshot_states)
     return recovered
 
@@ -273,12 +272,17 @@ def _load_segments(
 def _read_segment(
     recovered: RecoveryResult,
     directory: Path,
-    segment: _Segment,
+    number: int,
+    data: bytes,
     offset: int,
-    checkpointed: set[int],
+    *,
+    minimum_size: int,
+    is_last: bool,
 ) -> None:
-    """Replay one segment, starting at `offset`."""
-    number, data, minimum_size, is_last = segment
+    """Replay one segment, starting at `offset`.
+
+    `minimum_size` is the number of bytes that are known to have been reported as stored.
+    """
     path = segment_path(directory, number)
     may_be_torn = is_last and path.is_file()
     if may_be_torn and len(data) >= len(HEADER):
@@ -286,30 +290,25 @@ def _read_segment(
     for item in scan(data, offset):
         match item:
             case LogFrame():
-                _replay(recovered, number, item, checkpointed)
+                _replay(recovered, number, item)
             case Damage(start, end, torn=True) if may_be_torn and start >= minimum_size:
                 recovered.cut_bytes += end - start
                 recovered.tail = number, start
                 data = data[:start] if start >= len(HEADER) else HEADER
                 recovered.crcs[number] = crc32(data)
             case Damage(start, end):
-                recovered.damaged.setdefault(number, []).append((start, end))
-                checkpointed.clear()
+                recovered.record_damage(number, start, end)
     if len(data) < minimum_size:
-        recovered.damaged.setdefault(number, []).append((len(data), minimum_size))
-        checkpointed.clear()
+        recovered.record_damage(number, len(data), minimum_size)
     recovered.sizes[number] = len(data)
 
 
-def _replay(
-    recovered: RecoveryResult, segment: int, frame: LogFrame, checkpointed: set[int]
-) -> None:
+def _replay(recovered: RecoveryResult, segment: int, frame: LogFrame) -> None:
     """Apply one frame to the states and the index, or record it as damaged."""
     try:
         record = decode(frame.payload)
     except UnreadableRecordError:
-        recovered.damaged.setdefault(segment, []).append((frame.start, frame.end))
-        checkpointed.clear()
+        recovered.record_damage(segment, frame.start, frame.end)
         return
     recovered.frames += 1
     recovered.cost += replay_cost(record)
@@ -333,7 +332,7 @@ def _replay(
     if isinstance(record, CheckpointRecord | SealRecord):
         # Like a checkpoint, a seal contains the partition's complete state, so earlier damage no
         # longer matters.
-        checkpointed.add(record.partition)
+        recovered.checkpointed.add(record.partition)
 
 
 def _hold_orphans(recovered: RecoveryResult) -> None:

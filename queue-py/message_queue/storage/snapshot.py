@@ -41,7 +41,6 @@ from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 MAGIC: Final = b"MQIDX\x00\x00\x01"
 FILE_NAME: Final = "index.snapshot"
 PAGE_BLOCKS: Final = 16
-_COLUMN_TYPECODES: Final = "HQIIIQ"
 
 
 class SnapshotState(Struct, frozen=True, array_like=True, tag=1):
@@ -210,12 +209,9 @@ def _load_state(checkpoint: CheckpointRecord) -> PartitionState:
 def _load_block(stored_block: SnapshotBlock) -> Block:
     """Decode an index block. Raise ValueError if its columns are inconsistent."""
     block = Block()
-    columns = []
-    for kind, raw in zip(_COLUMN_TYPECODES, stored_block.columns, strict=True):
-        column: array[int] = array(kind)
+    columns = block.columns()
+    for column, raw in zip(columns, stored_block.columns, strict=True):
         column.frombytes(raw)
-        columns.append(column)
-    (block.rows, block.frames, block.lengths, block.sizes, block.kinds, block.times) = columns
     count = len(block.rows)
     if any(len(column) != count for column in columns) or not 0 < count <= BLOCK_SIZE:
         raise ValueError("columns of different lengths")

@@ -74,8 +74,7 @@ class _FrameCache:
     One frame can hold a thousand messages that consumers request one at a time.
     """
 
-    def __init__(self, max_bytes: int) -> None:
-        self._max_bytes = max_bytes
+    def __init__(self) -> None:
         self._bytes = 0
         self._frames: OrderedDict[int, RecordPuts] = OrderedDict()
 
@@ -88,7 +87,7 @@ class _FrameCache:
         if locator not in self._frames:
             self._frames[locator] = puts
             self._bytes += span_of(locator)[1]
-        while self._bytes > self._max_bytes and len(self._frames) > 1:
+        while self._bytes > _FRAME_CACHE_BYTES and len(self._frames) > 1:
             oldest, _ = self._frames.popitem(last=False)
             self._bytes -= span_of(oldest)[1]
 
@@ -147,7 +146,7 @@ class Store:
             on_blocked=on_blocked,
             has_moved=has_moved,
         )
-        self._frames = _FrameCache(_FRAME_CACHE_BYTES)
+        self._frames = _FrameCache()
         self._appended_cost = 0
         """The replay cost of all records appended since startup."""
         self._last_batch = 0
