@@ -213,14 +213,7 @@ class SequenceSet:
 
     def first(self, limit: int) -> list[tuple[int, int]]:
         """Return up to `limit` of the smallest LSNs. O(chunks + limit)."""
-        lsns: list[tuple[int, int]] = []
-        for epoch in sorted(self._epochs):
-            chunks = self._epochs[epoch]
-            for number in sorted(chunks):
-                lsns += islice(_lsns_in(epoch, number << 10, chunks[number]), limit - len(lsns))
-                if len(lsns) >= limit:
-                    return lsns
-        return lsns
+        return list(islice(self.lsns(), limit))
 
     def after(self, epoch: int, seq: int, limit: int) -> list[Span]:
         """Return up to `limit` of the LSNs that follow (epoch, seq), as sorted spans. O(chunks)."""
@@ -303,9 +296,13 @@ class SequenceSet:
 
     def lsns(self) -> Iterator[tuple[int, int]]:
         """Yield every LSN as (epoch, seq) in ascending order."""
-        for epoch, first, last in self.runs():
-            for seq in range(first, last + 1):
-                yield epoch, seq
+        # Unlike `runs`, this reads no chunk ahead, which keeps `first` fast for a long run.
+        for epoch in sorted(self._epochs):
+            chunks = self._epochs[epoch]
+            for number in sorted(chunks):
+                for _, first, last in runs_in(epoch, number << 10, chunks[number]):
+                    for seq in range(first, last + 1):
+                        yield epoch, seq
 
     def copy(self) -> SequenceSet:
         """Return an independent copy."""
@@ -466,12 +463,6 @@ class Intervals:
         """Return the highest sequence number of an epoch, or 0."""
         runs = self._epochs.get(epoch)
         return runs[-1][1] if runs else 0
-
-
-def _lsns_in(epoch: int, base: int, bits: int) -> Iterator[tuple[int, int]]:
-    for _, first, last in runs_in(epoch, base, bits):
-        for seq in range(first, last + 1):
-            yield epoch, seq
 
 
 def runs_in(epoch: int, base: int, bits: int) -> Iterator[Span]:
