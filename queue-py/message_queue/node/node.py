@@ -237,9 +237,8 @@ class QueueNode:
             self._lease_sharing.make_all_due()
             self._share_leases(monotonic_ms())
             self.apply(self.replicator.transfer_all(monotonic_ms()))
-        deadline_s = asyncio.get_running_loop().time() + 2
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline_s):
+            async with asyncio.timeout(2):
                 while self.replicator.leading() and not self.is_suspended:
                     await self.changed.wait()
         self.tasks.cancel_all()

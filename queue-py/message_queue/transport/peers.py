@@ -167,11 +167,6 @@ class PeerTransport(Generic[M]):
         """The positions whose outgoing link is up."""
         return frozenset(self._links.outgoing)
 
-    @property
-    def incoming(self) -> list[connections.Link[int, Hello, M]]:
-        """The links that peers have opened to this node."""
-        return list(self._links.incoming.values())
-
     def describe_rejection(self) -> str | None:
         """Return the address and the reason of a peer that rejects this node, if there is one."""
         for position, failure in self._links.missing.items():

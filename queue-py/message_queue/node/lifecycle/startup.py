@@ -6,6 +6,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -64,15 +65,15 @@ class ClosedDirectory(NodeDirectory):
         self, get_stop_event: Callable[[], asyncio.Event], listen: Callable[[], Awaitable[None]]
     ) -> bool:
         """Wait like `gate.wait_until_usable`. Return False if the node must stop."""
-        stop_event, tasks = asyncio.Event(), list[asyncio.Task[object]]()
+        stop_event, cleanup = asyncio.Event(), ExitStack()
 
         async def begin_waiting() -> None:
             stopping = asyncio.create_task(get_stop_event().wait())
             stopping.add_done_callback(lambda _: stop_event.set())
-            tasks.append(stopping)
+            cleanup.callback(stopping.cancel)
             await listen()
 
-        try:
+        with cleanup:
             return await gate.wait_until_usable(
                 self.lifecycle,
                 self._inspect,
@@ -82,9 +83,6 @@ class ClosedDirectory(NodeDirectory):
                 survey_s=SURVEY_S,
                 is_usable=self._is_usable,
             )
-        finally:
-            for task in tasks:
-                task.cancel()
 
     def take_log(self) -> RecoveryResult:
         """Return the log to open, after a salvage if one is due. The directory must be locked."""

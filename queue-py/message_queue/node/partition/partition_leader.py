@@ -88,6 +88,7 @@ from message_queue.node.partition.queue_keeper import QueueKeeper
 from message_queue.node.routing.listing import ListingNode
 from message_queue.node.topics.fanout import Fanout
 from message_queue.node.topics.publishing import MatchingNode, Publisher
+from message_queue.step_scheduler import resolve_future
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.observability.request_log import log_limit
@@ -113,11 +114,6 @@ _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
 _DISK_FULL = error_response(507, WriteBlockReason.FULL.value, 5, definite=True)
 _DISK_FAILING = error_response(503, WriteBlockReason.FAILING.value, 1, definite=True)
 _REVOKED = error_response(409, "Consumer was replaced")
-
-
-def _resolve(future: asyncio.Future[Response | None], response: Response | None) -> None:
-    if not future.done():  # The future is canceled if the client has disconnected.
-        future.set_result(response)
 
 
 async def reply_when_done(
@@ -342,10 +338,11 @@ class PartitionLeader:
         if self.ended:
             return None
         future: asyncio.Future[Response | None] = self._loop.create_future()
-        token = self._next_token()
+        self._token += 1
+        token = self._token
         if (response := start(token)) is not None:
             return response
-        self._wait_for_commit(token, partial(_resolve, future))
+        self._wait_for_commit(token, partial(resolve_future, future))
         return await future
 
     def _store_publish(self, op: Publish, matches: Matches, done: ResponseCallback) -> None:
@@ -540,6 +537,7 @@ class PartitionLeader:
         self.metrics.delivered += count
         if count > 1:
             self._read_ahead.schedule(op.queue)
+            # A single message has its own receipt, and needs no shared one.
             receipt = delivery_receipt(self.partition, slices)
         body = (
             render_messages(self.partition, slices, with_receipt=True)
@@ -567,10 +565,6 @@ class PartitionLeader:
         if self.node.is_busy_storing(self.machine.storing_bytes):
             return error_response(429, "Node is busy storing", 1)
         return None
-
-    def _next_token(self) -> int:
-        self._token += 1
-        return self._token
 
     # --- Output of the delivery machine -----------------------------------------------------------
 

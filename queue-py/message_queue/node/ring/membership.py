@@ -328,23 +328,16 @@ class ClusterMembership:
     def describe_nodes(self, owned: dict[int, int]) -> list[dict[str, object]]:
         """Describe the members for `/ring`. `owned` maps each position to its partition count."""
         ring, node = self.ring, self._node
-        descriptions: list[dict[str, object]] = []
-        for position, member in sorted(nodes(ring).items()):
-            state = "member"
-            if position == ring.joining:
-                state = "joining"
-            elif ring.leaving is not None and position == ring.leaving[0]:
-                state = "leaving"
-            descriptions.append(
-                {
-                    "position": position,
-                    "id": node.peers.ids.get(position) or member.id or None,
-                    "addr": node.peers.addresses.get(position, member.addr),
-                    "state": state,
-                    "owned": owned.get(position, 0),
-                }
-            )
-        return descriptions
+        return [
+            {
+                "position": position,
+                "id": node.peers.ids.get(position) or member.id or None,
+                "addr": node.peers.addresses.get(position, member.addr),
+                "state": _member_state(ring, position),
+                "owned": owned.get(position, 0),
+            }
+            for position, member in sorted(nodes(ring).items())
+        ]
 
     async def change(self, op: ChangeRing) -> Response | None:
         """Start a join or a leave. Return None if this node does not lead the ring's partition."""
@@ -391,16 +384,12 @@ class ClusterMembership:
     def _build_accepted_response(self, op: ChangeRing) -> Response:
         """Build the response to an accepted change from the node's state in the current ring."""
         ring = self._announced_ring
-        status, http_status, position = "left", 200, None
+        position = None
         for member_position, member in nodes(ring).items():
             if member.addr == op.addr:
                 position = member_position
-                if ring.leaving is not None and ring.leaving[0] == member_position:
-                    status, http_status = "leaving", 202
-                elif member_position == ring.joining:
-                    status, http_status = "joining", 202
-                else:
-                    status = "member"
+        status = "left" if position is None else _member_state(ring, position)
+        http_status = 202 if status in ("joining", "leaving") else 200
         body = {"status": status, "addr": op.addr, "position": position, "version": ring.version}
         return Response(http_status, msgspec.json.encode(body))
 
@@ -434,3 +423,10 @@ _CHANGE_STATES = {
     "ring_moved": "moved",
     "ring_change_finished": "finished",
 }
+
+
+def _member_state(ring: Membership, position: int) -> str:
+    """Return a member's state as the API reports it."""
+    if ring.leaving is not None and position == ring.leaving[0]:
+        return "leaving"
+    return "joining" if position == ring.joining else "member"

@@ -61,6 +61,7 @@ from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.routing.forwarding import NO_RESPONSE, ForwardSender
 from message_queue.node.routing.peer_table import PeerTable
+from message_queue.step_scheduler import resolve_future
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger("message_queue.node.routing")
@@ -225,7 +226,7 @@ class Router:
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
         """Run an operation, and return its response with a function that undoes its leases."""
         future: asyncio.Future[Response] = self._loop.create_future()
-        pending = self._submit(operation, partial(_resolve, future), forward, ordered=False)
+        pending = self._submit(operation, partial(resolve_future, future), forward, ordered=False)
         try:
             return Delivered(await future, pending.cancel)
         except asyncio.CancelledError:
@@ -490,11 +491,6 @@ class Router:
     def recent_queues(self, partition: int) -> list[str]:
         """Return the partition's queues for which this node has recently routed a produce."""
         return [queue for queue in self._logged_leaders if partition_of(queue) == partition]
-
-
-def _resolve(future: asyncio.Future[Response], response: Response) -> None:
-    if not future.done():  # The future is canceled if the client has disconnected.
-        future.set_result(response)
 
 
 def _body_bytes(op: Operation) -> int:

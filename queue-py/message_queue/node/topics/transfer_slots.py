@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Final
 
 from message_queue.core.placement.ring import partition_of
@@ -41,17 +41,8 @@ class TransferSlots:
             yield
             return
         await self._large_slots.acquire()
-        is_held = True
-
-        def release() -> None:
-            nonlocal is_held
-            if is_held:
-                is_held = False
-                self._large_slots.release()
-
-        timer = asyncio.get_running_loop().call_later(LARGE_SLOT_S, release)
-        try:
+        with ExitStack() as slot:  # The stack releases the slot once, even if it is closed twice.
+            slot.callback(self._large_slots.release)
+            timer = asyncio.get_running_loop().call_later(LARGE_SLOT_S, slot.close)
+            slot.callback(timer.cancel)
             yield
-        finally:
-            timer.cancel()
-            release()

@@ -244,8 +244,8 @@ async def test_position_is_bound_to_first_id(
 
 async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
     async with running_pair() as (a, b):
-        await wait_until(lambda: b.links.incoming)
-        [incoming] = b.links.incoming
+        await wait_until(lambda: b.links._links.incoming)
+        [incoming] = b.links._links.incoming.values()
         assert incoming.stream.transport is not None
         incoming.stream.transport.pause_reading()
         payload, sent = bytes(connections.OUTBOX_BYTES // 8), 0
