@@ -80,7 +80,7 @@ class PendingAck(msgspec.Struct, eq=False):
                 {"message_id": id_text, "status": STATUS_NAMES[self.statuses[position]]}
                 for position, id_text in enumerate(self.ids)
             ]
-            self.done(frames.ok_response({"results": results}))
+            self.done(Response(200, msgspec.json.encode({"results": results})))
         else:
             self.done(SINGLE_ACK_RESPONSES[status])
 

@@ -293,11 +293,6 @@ def error_response(error: ApiError) -> Response:
     return Response(error.status, _json.encode({"error": error.error, **error.details}))
 
 
-def ok_response(body: object) -> Response:
-    """Return a 200 response with `body` encoded as JSON."""
-    return Response(200, _json.encode(body))
-
-
 def encode_delivery(subscription: Cid, response: Response) -> bytes:
     """Encode a delivery for a subscription from a consume's `{"messages":[…]}` response."""
     encoded_cid = _json.encode(subscription)

@@ -114,8 +114,7 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
     """Return a receipt that acknowledges all the messages in `slices` at once.
 
     The receipt lists *runs*: consecutive messages with the same epoch and attempt. Return an empty
-    string, which means no shared receipt, if there is only one message or there are more than
-    `MAX_RUNS` runs.
+    string, which means no shared receipt, if there are more than `MAX_RUNS` runs.
     """
     runs: list[tuple[int, int, int, int]] = []  # First LSN, count, epoch and attempt.
     next_lsn = 0
@@ -144,8 +143,6 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
                 )
             )
         next_lsn = message_slice.first + len(message_slice.bodies)
-    if len(runs) == 1 and runs[0][1] == 1:  # A single message has its own receipt.
-        return ""
     return format_batch_receipt(partition, runs)
 
 

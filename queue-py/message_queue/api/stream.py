@@ -157,7 +157,7 @@ class Streams:
             self._owners_item = b""
             self._report_owners()
         else:
-            stream.notify(self._owners_item)
+            stream.enqueue(self._owners_item)
 
     def _report_owners(self) -> None:
         """Send the owners if they have changed. A node that is cut off reports no owner at all."""
@@ -170,7 +170,7 @@ class Streams:
         if item != self._owners_item:
             self._owners_item = item
             for stream in self._owner_watchers:
-                stream.notify(item)
+                stream.enqueue(item)
 
     async def stop(self) -> None:
         """Reject new items, wait briefly for those in flight, and close all connections.
@@ -328,7 +328,9 @@ class _Stream:
         if self._scope is not UNLIMITED:
             self._scope.check("send" if isinstance(item, (ProduceItem, PublishItem)) else "receive")
         if type(item) is ProduceItem:
-            self._begin(item.cid, Produce(self._name(item.queue, "queue"), *new_messages(item)))
+            self._begin(
+                item.cid, Produce(self._check_name(item.queue, "queue"), *new_messages(item))
+            )
         elif type(item) is AckItem:
             if item.delivery is None:
                 ack = pending_ack_from_item(item, partial(self._on_acked, item.cid), self._patterns)
@@ -357,7 +359,7 @@ class _Stream:
         """Start processing an item that is not on the hot path of a producer or a consumer."""
         if isinstance(item, PublishItem):
             publications = tuple(map(Publication, new_messages(item)[0]))
-            self._begin(item.cid, Publish(self._name(item.topic, "topic"), publications))
+            self._begin(item.cid, Publish(self._check_name(item.topic, "topic"), publications))
         elif isinstance(item, NackItem):
             parsed_id = require_message_id(item.message_id)
             self._begin(
@@ -381,7 +383,7 @@ class _Stream:
             del self._subscriptions[item.subscription]
             self._respond(item.cid, Response(200, b'{"status":"unsubscribed"}'))
         elif isinstance(item, RevokeItem):
-            operation = Revoke(self._name(item.queue, "queue"), item.consumer, item.received)
+            operation = Revoke(self._check_name(item.queue, "queue"), item.consumer, item.received)
             self._in_flight += 1
             task = asyncio.create_task(self._revoke(item.cid, operation), name="revoke")
             self._revocations.add(task)
@@ -390,7 +392,7 @@ class _Stream:
         else:
             assert_never(item)
 
-    def _name(self, name: str, field: str) -> str:
+    def _check_name(self, name: str, field: str) -> str:
         """Return the name of a queue or topic, if it is valid and the client may use it."""
         return self._scope.require(check_name(name, field))
 
@@ -441,12 +443,10 @@ class _Stream:
             raise ApiError(409, "Subscription exists", subscription=item.cid)
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise ApiError(429, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
-        queue = self._name(item.queue, "queue")
+        self._check_name(item.queue, "queue")
         body = b'{"status":"subscribed"}'
         self._respond(item.cid, Response(200, body))
-        self._subscriptions[item.cid] = Subscriber(
-            item.cid, queue, item, self._feed, self._on_task_done
-        )
+        self._subscriptions[item.cid] = Subscriber(item, self._feed, self._on_task_done)
 
     def _get_subscription(self, cid: Cid) -> Subscriber:
         subscription = self._subscriptions.get(cid)
@@ -462,7 +462,7 @@ class _Stream:
         if self._drained is None:
             delivered = self._service.consume_now(subscription.next_consume())
             if delivered is not None:
-                self._enqueue(subscription.deliver(delivered.response), delivered)
+                self.enqueue(subscription.deliver(delivered.response), delivered)
         if subscription.credit:
             subscription.wake()
 
@@ -494,11 +494,11 @@ class _Stream:
             delivered = await self._service.consume(subscription.next_consume())
             response = delivered.response
             if response.status == 200:
-                self._enqueue(subscription.deliver(response), delivered)
+                self.enqueue(subscription.deliver(response), delivered)
                 if self._drained is not None:
                     await self._drained.wait()
             elif response.status != 204:
-                self._enqueue(frames.encode_subscription_error(subscription.cid, response), None)
+                self.enqueue(frames.encode_subscription_error(subscription.cid, response))
                 if response.status == 409:  # The client has revoked this subscription.
                     del self._subscriptions[subscription.cid]
                     return
@@ -516,13 +516,9 @@ class _Stream:
             self._metrics.errors += 1
             log_refusal(response.status, response.body)
         if cid is not None or response.status >= 400:
-            self._enqueue(frames.encode_response(cid, response), None)
+            self.enqueue(frames.encode_response(cid, response))
 
-    def notify(self, item: bytes) -> None:
-        """Queue an item that is neither a response nor a delivery."""
-        self._enqueue(item, None)
-
-    def _enqueue(self, item: bytes, delivered: Delivered | None) -> None:
+    def enqueue(self, item: bytes, delivered: Delivered | None = None) -> None:
         """Buffer an output item. If it is never written, the leases of `delivered` are undone."""
         if self._closed:
             if delivered is not None:

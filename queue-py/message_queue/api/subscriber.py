@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from message_queue.api import frames
-from message_queue.api.frames import Cid, SubscribeItem
+from message_queue.api.frames import SubscribeItem
 from message_queue.core.operations import MAX_WAIT_MS, Consume, Response, Ticket
 from message_queue.vendor.nodekit.http.errors import ApiError
 
@@ -17,24 +17,19 @@ class Subscriber:
 
     def __init__(
         self,
-        cid: Cid,
-        queue: str,
         item: SubscribeItem,
         feed: Callable[[Subscriber], Coroutine[Any, Any, None]],
         on_done: Callable[[asyncio.Task[None]], None],
     ) -> None:
-        self.cid = cid
+        self.cid = item.cid
         self.credit = item.credit
         self.is_waiting = False
         """Whether the task is waiting for credit."""
-        self._initial_credit = item.credit
-        self._queue = queue
-        self._visibility_ms = item.visibility_ms
-        self._prefetch = item.prefetch
-        self._consumer = item.consumer
+        self._item = item
+        """The client's request, with the options and the initial credit."""
         self._deliveries = 0
         self._credit_added = asyncio.Event()
-        self.task = asyncio.create_task(feed(self), name=f"feed of {queue}")
+        self.task = asyncio.create_task(feed(self), name=f"feed of {item.queue}")
         self.task.add_done_callback(on_done)
 
     def client_has_backlog(self) -> bool:
@@ -44,7 +39,7 @@ class Subscriber:
         next one. This mirrors how a TCP receiver avoids announcing small windows (RFC 1122,
         4.2.3.3).
         """
-        return 2 * self.credit <= self._initial_credit
+        return 2 * self.credit <= self._item.credit
 
     def add_credit(self, credit: int) -> None:
         """Add credit. Raise `ApiError` (429) if the total would exceed the limit."""
@@ -66,9 +61,10 @@ class Subscriber:
 
     def next_consume(self) -> Consume:
         """Return the long poll that requests as many messages as there is credit for."""
-        ticket = Ticket(self._consumer, self._deliveries + 1) if self._consumer else None
+        item = self._item
+        ticket = Ticket(item.consumer, self._deliveries + 1) if item.consumer else None
         return Consume(
-            self._queue, self.credit, True, MAX_WAIT_MS, self._visibility_ms, self._prefetch, ticket
+            item.queue, self.credit, True, MAX_WAIT_MS, item.visibility_ms, item.prefetch, ticket
         )
 
     def deliver(self, response: Response) -> bytes:

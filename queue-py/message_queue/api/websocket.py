@@ -21,7 +21,7 @@ import binascii
 import hashlib
 import struct
 from collections.abc import Callable, Mapping
-from typing import Final, Protocol
+from typing import Final
 
 from aiohttp import WSCloseCode, web
 
@@ -241,13 +241,6 @@ def accept_key(headers: Mapping[str, str]) -> str:
     return base64.b64encode(digest).decode()
 
 
-class MessageCallback(Protocol):
-    """A callback that receives each text or binary message as soon as it is parsed."""
-
-    def __call__(self, opcode: int, payload: bytes, /) -> None:
-        """Handle one message."""
-
-
 class WebSocket(asyncio.Protocol):
     """A server-side WebSocket connection.
 
@@ -266,7 +259,7 @@ class WebSocket(asyncio.Protocol):
     def __init__(
         self,
         request: web.BaseRequest,
-        on_message: MessageCallback,
+        on_message: Callable[[int, bytes], None],
         *,
         max_bytes: int,
         heartbeat_s: float,
@@ -286,6 +279,7 @@ class WebSocket(asyncio.Protocol):
         self.is_full = False
         """Whether the transport's buffer is full. Use `when_drained` to resume sending."""
         self._on_message = on_message
+        """Receives the opcode and payload of each text or binary message once it is parsed."""
         self._on_drained: Callable[[], None] | None = None
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(max_bytes)
@@ -376,11 +370,6 @@ class WebSocket(asyncio.Protocol):
             self._transport.resume_reading()
 
     # --- Output -----------------------------------------------------------------------------------
-
-    @property
-    def is_open(self) -> bool:
-        """Whether `send` would write to the transport."""
-        return not self._closing and not self._transport.is_closing()
 
     def send(self, payload: bytes, opcode: int) -> bool:
         """Write a message immediately.
