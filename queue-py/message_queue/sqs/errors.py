@@ -93,6 +93,12 @@ def bad_receipt() -> SqsError:
     return SqsError("ReceiptHandleIsInvalid", "The input receipt handle is invalid.")
 
 
+def require_ok(response: Response) -> None:
+    """Raise the matching `SqsError` unless a native response has the status 200."""
+    if response.status != 200:
+        raise to_sqs_error(response)
+
+
 def to_sqs_error(response: Response) -> SqsError:
     """Convert a leader's error response (status 400 or above) into an `SqsError`.
 

@@ -29,6 +29,7 @@ from message_queue.sqs.errors import (
     invalid_parameter,
     invalid_value,
     no_such_queue,
+    require_ok,
     to_sqs_error,
 )
 from message_queue.sqs.messages import arn, decode_deliveries
@@ -135,8 +136,8 @@ class MoveTaskActions:
                 "queue arn at a given time.",
             )
         # A queue that was created by its first message must not be forgotten during the move.
-        if target and (kept := await self._service.configure(target, b"{}")).status != 200:
-            raise to_sqs_error(kept)
+        if target:
+            require_ok(await self._service.configure(target, b"{}"))
         now_ms = int(time() * 1000)
         task = MoveTask(
             token_hex(16), now_ms, int(stats["ready"]), target, rate or 0, updated_ms=now_ms
@@ -305,9 +306,7 @@ class MoveTaskActions:
         )
 
     async def _update_settings(self, queue: str, changes: dict[str, str]) -> None:
-        response = await self._service.configure(queue, encode({"sqs": changes}))
-        if response.status != 200:
-            raise to_sqs_error(response)
+        require_ok(await self._service.configure(queue, encode({"sqs": changes})))
 
     async def _require_queue(
         self, request: SqsRequest, queue: str, parameter: str

@@ -177,9 +177,8 @@ def _render_elements(fields: Mapping[str, Any], success_element: str) -> Iterato
             for map_key, item in value.items():
                 yield (
                     f"<{element}><{key}>{escape_text(map_key)}</{key}>"
-                    f"{_render_element('Value', item)}"
+                    f"{_render_element('Value', item)}</{element}>"
                 )
-                yield f"</{element}>"
         elif isinstance(value, list):
             yield from (_render_element(element, item) for item in value)
         else:

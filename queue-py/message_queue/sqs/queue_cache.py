@@ -13,7 +13,7 @@ import msgspec
 from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Response, ShowQueue
-from message_queue.sqs.errors import SqsError, no_such_queue, to_sqs_error
+from message_queue.sqs.errors import SqsError, no_such_queue, require_ok
 from message_queue.sqs.messages import QueueOptions, queue_options
 
 CACHE_TTL_S: Final = 1.0
@@ -77,8 +77,7 @@ class QueueCache:
         response: Response = await self._service.execute(ShowQueue(queue, with_configured=True))
         if response.status == 404:
             return None
-        if response.status != 200:
-            raise to_sqs_error(response)
+        require_ok(response)
         return msgspec.json.decode(response.body, type=dict[str, Any])
 
     async def dead_letter_queues(self) -> dict[str, str | None]:

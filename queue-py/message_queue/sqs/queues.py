@@ -17,7 +17,7 @@ from message_queue.sqs.errors import (
     invalid_parameter,
     invalid_value,
     missing_parameter,
-    to_sqs_error,
+    require_ok,
 )
 from message_queue.sqs.messages import arn
 from message_queue.sqs.paging import split_page
@@ -131,14 +131,11 @@ class QueueActions:
         requested: Mapping[str, str],
         changes: Mapping[str, Any],
     ) -> None:
-        if requested.get("RedriveAllowPolicy"):
-            attributes.parse_redrive_allow_policy(requested["RedriveAllowPolicy"])
+        attributes.parse_redrive_allow_policy(requested.get("RedriveAllowPolicy", ""))
         if changes.get("dead_letter") is not None:
             await self._check_dead_letter_target(request, queue, changes["dead_letter"])
         protections.warn_if_requested(f"queue {queue}", changes.get("sqs", {}))
-        response = await self._service.configure(queue, msgspec.json.encode(changes))
-        if response.status != 200:
-            raise to_sqs_error(response)
+        require_ok(await self._service.configure(queue, msgspec.json.encode(changes)))
         self._cache.invalidate(queue)
 
     async def _check_dead_letter_target(self, request: SqsRequest, queue: str, target: str) -> None:
@@ -210,9 +207,7 @@ class QueueActions:
     async def _purge(self, request: SqsRequest, params: QueueParams, *, delete: bool) -> None:
         queue = request.queue_name(params.QueueUrl)
         await self._cache.stats(queue)
-        response = await self._service.execute(Purge(queue, delete))
-        if response.status != 200:
-            raise to_sqs_error(response)
+        require_ok(await self._service.execute(Purge(queue, delete)))
         self._cache.invalidate(queue)
         request.respond({})
 

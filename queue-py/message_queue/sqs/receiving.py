@@ -31,7 +31,7 @@ from message_queue.sqs.batches import (
     check_entries,
     error_entry,
 )
-from message_queue.sqs.errors import SqsError, bad_receipt, invalid_value, to_sqs_error
+from message_queue.sqs.errors import SqsError, bad_receipt, invalid_value, require_ok, to_sqs_error
 from message_queue.sqs.messages import (
     AttributeSelection,
     DeliveredMessage,
@@ -230,8 +230,7 @@ class ReceiveActions:
                 f"[{MAX_VISIBILITY_S} seconds]"
             )
             raise invalid_value(seconds, "VisibilityTimeout", reason)
-        if response.status != 200:
-            raise to_sqs_error(response)
+        require_ok(response)
 
     async def _require_queue(self, queue: str) -> str:
         """Return `queue`, or raise `SqsError` if it does not exist."""
