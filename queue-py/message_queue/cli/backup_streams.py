@@ -7,7 +7,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -26,19 +26,14 @@ def is_pipe(name: str) -> bool:
     return is_standard_output(name) or Path(name).is_fifo()
 
 
-@contextmanager
-def open_destination(name: str) -> Iterator[BinaryIO]:
+def open_destination(name: str) -> AbstractContextManager[BinaryIO]:
     """Open the destination of a backup. A file appears only if the block succeeds."""
     if is_standard_output(name):
         # The stream is separate from `sys.stdout`, which would be flushed again at exit.
-        with open(sys.stdout.fileno(), "wb", closefd=False) as file:
-            yield file
-    elif is_pipe(name):
-        with Path(name).open("wb") as file:
-            yield file
-    else:
-        with _replace_when_complete(Path(name)) as output:
-            yield output
+        return open(sys.stdout.fileno(), "wb", closefd=False)
+    if is_pipe(name):
+        return Path(name).open("wb")
+    return _replace_when_complete(Path(name))
 
 
 @contextmanager

@@ -49,9 +49,19 @@ init_command.add_to(main)
 token_commands.add_to(main, supports_names=True, sqs=True, rights=get_args(Right))
 
 
-def connection_options(function: F) -> F:
-    """Add the options that give a subcommand its `url` and `token` parameters."""
-    return commands.url_option(main)(commands.auth_options(main)(function))
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return a decorator that adds several options to a subcommand, in the given order."""
+
+    def add_options(function: F) -> F:
+        for add_option in reversed(options):
+            function = add_option(function)
+        return function
+
+    return add_options
+
+
+connection_options = combine_options(commands.url_option(main), commands.auth_options(main))
+"""The options that give a subcommand its `url` and `token` parameters."""
 
 
 yes_option = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")

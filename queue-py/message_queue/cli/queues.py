@@ -14,6 +14,7 @@ from message_queue.cli.program import (
     F,
     Seconds,
     call,
+    combine_options,
     confirm,
     connection_options,
     main,
@@ -64,40 +65,36 @@ def _setting_option(
     return click.option(flag, setting, callback=convert, metavar=metavar, help=help)
 
 
-def _settings_options(function: F) -> F:
-    options: tuple[Callable[[F], F], ...] = (
-        _setting_option(
-            "--visibility",
-            "visibility_ms",
-            Seconds(0),
-            "How long a delivered message is hidden from other consumers. New queues have 30.",
-            optional=False,
-        ),
-        _setting_option(
-            "--max-deliveries",
-            "max_deliveries",
-            click.IntRange(1),
-            "Deliveries after which a message becomes a dead letter. New queues have 5.",
-        ),
-        _setting_option(
-            "--dead-letter",
-            "dead_letter",
-            click.STRING,
-            "The queue that receives the dead letters. New queues have QUEUE.dead.",
-        ),
-        _setting_option(
-            "--retention", "retention_ms", Seconds(0.001), "Age at which messages are removed."
-        ),
-        _setting_option(
-            "--max-length",
-            "max_length",
-            click.IntRange(1),
-            "Number of messages at which the queue rejects new ones.",
-        ),
-    )
-    for add_option in reversed(options):
-        function = add_option(function)
-    return function
+_settings_options = combine_options(
+    _setting_option(
+        "--visibility",
+        "visibility_ms",
+        Seconds(0),
+        "How long a delivered message is hidden from other consumers. New queues have 30.",
+        optional=False,
+    ),
+    _setting_option(
+        "--max-deliveries",
+        "max_deliveries",
+        click.IntRange(1),
+        "Deliveries after which a message becomes a dead letter. New queues have 5.",
+    ),
+    _setting_option(
+        "--dead-letter",
+        "dead_letter",
+        click.STRING,
+        "The queue that receives the dead letters. New queues have QUEUE.dead.",
+    ),
+    _setting_option(
+        "--retention", "retention_ms", Seconds(0.001), "Age at which messages are removed."
+    ),
+    _setting_option(
+        "--max-length",
+        "max_length",
+        click.IntRange(1),
+        "Number of messages at which the queue rejects new ones.",
+    ),
+)
 
 
 def _merge_changes(options: dict[str, dict[str, object]]) -> dict[str, object]:

@@ -13,8 +13,8 @@ import click
 from message_queue.blocking import Published, QueueClient
 from message_queue.cli.lines import Line, LineError, read_lines
 from message_queue.cli.program import (
-    F,
     Seconds,
+    combine_options,
     connection_options,
     exit_on_client_error,
     main,
@@ -29,7 +29,7 @@ from message_queue.vendor.nodekit.formats.json_codec import to_json
 MAX_BATCH_MESSAGES = 100
 MAX_BATCH_BYTES = 256 * 1024
 
-_MESSAGE_OPTIONS = (
+_message_options = combine_options(
     connection_options,
     commands.as_json,
     click.option(
@@ -76,12 +76,6 @@ _MESSAGE_OPTIONS = (
         help="A message that repeats this key within 5 minutes is not stored.",
     ),
 )
-
-
-def _message_options(function: F) -> F:
-    for add_option in reversed(_MESSAGE_OPTIONS):
-        function = add_option(function)
-    return function
 
 
 @main.command(short_help="Send a message to a queue.")
