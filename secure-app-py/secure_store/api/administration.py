@@ -35,11 +35,6 @@ from secure_store.core.keyspace.changes import PutPolicy
 from secure_store.core.keyspace.plan import AddOp, DeletePolicyOp, OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-_policy_decoder = msgspec.json.Decoder(PolicyBody)
-_promote_decoder = msgspec.json.Decoder(PromoteBody)
-_rotate_decoder = msgspec.json.Decoder(RotateBody)
-_encode = msgspec.json.Encoder().encode
-
 
 def list_policies(context: RequestContext) -> Response:
     """Return the rules of all roles."""
@@ -77,7 +72,7 @@ def get_policy(context: RequestContext) -> Response:
 async def put_policy(context: RequestContext) -> Response:
     """Replace the rules of a role, unless the caller would lose access to policies."""
     role = _role_from_path(context)
-    body = read_json(context, _policy_decoder, check_nested_keys=True)
+    body = read_json(context, PolicyBody, check_nested_keys=True)
     validate(body.rules, check_rules, "rules")
     access.require(context, "admin", "policies")
     return await _change_policy(
@@ -116,7 +111,7 @@ async def _change_policy(
         else []
     )  # The monitor logs this.
     _reject_lockout(context, role, rules)
-    body = _encode(PolicyPut("ok", role, overrides + warnings or msgspec.UNSET))
+    body = msgspec.json.encode(PolicyPut("ok", role, overrides + warnings or msgspec.UNSET))
     response = await write(context, (op,), lambda _: body)
     monitor.log_warnings(warnings)
     return response
@@ -159,7 +154,9 @@ async def read_audit(context: RequestContext) -> Response:
         entries = await service.audit_access.entries(query.after, query.limit)
         return Response(b'{"entries":[%s]}' % b",".join(entries))
     entries, before = await service.audit_access.search(query.search, query.before, query.limit)
-    return Response(b'{"entries":[%s],"before":%s}' % (b",".join(entries), _encode(before)))
+    return Response(
+        b'{"entries":[%s],"before":%s}' % (b",".join(entries), msgspec.json.encode(before))
+    )
 
 
 async def read_anchors(context: RequestContext) -> Response:
@@ -174,7 +171,7 @@ async def read_anchors(context: RequestContext) -> Response:
 
 async def promote(context: RequestContext) -> Response:
     """Promote this replica to primary."""
-    body = read_json(context, _promote_decoder, allow_empty=True, check_nested_keys=True)
+    body = read_json(context, PromoteBody, allow_empty=True, check_nested_keys=True)
     access.require(context, "admin", "admin")
     context.key = "force" if body.force else ""
     promotion = await context.service.promote(force=body.force)
@@ -190,7 +187,7 @@ async def promote(context: RequestContext) -> Response:
 
 async def rotate(context: RequestContext) -> Response:
     """Rotate this node's data key, and optionally its master key."""
-    body = read_json(context, _rotate_decoder, allow_empty=True, check_nested_keys=True)
+    body = read_json(context, RotateBody, allow_empty=True, check_nested_keys=True)
     access.require(context, "admin", "admin")
     context.key = "master" if body.master else ""
     try:

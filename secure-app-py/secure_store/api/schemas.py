@@ -30,7 +30,7 @@ MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 _OVERLONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 _ops_decoder = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
-_cached_decoder = cache(msgspec.json.Decoder)
+_cached_decoder: Callable[..., msgspec.json.Decoder[Any]] = cache(msgspec.json.Decoder)
 _MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # Parsing -0 as an integer would lose the sign.
 
 
@@ -330,21 +330,25 @@ class EventsQuery(msgspec.Struct, frozen=True):
 
 def read_json(
     context: RequestContext,
-    decoder: msgspec.json.Decoder[T],
+    struct: type[T],
     *,
     allow_empty: bool = False,
     check_nested_keys: bool = False,
+    strict: bool = True,
 ) -> T:
     """Decode the request body as JSON, regardless of `Content-Type`, or raise a 400.
 
     Args:
         context: The request.
-        decoder: The decoder for the expected type.
+        struct: The expected type.
         allow_empty: Whether to treat a missing body as `{}`.
         check_nested_keys: Whether to reject duplicate keys at every level, as bodies that affect
             permissions require. Otherwise only the top level is checked, because stored values are
             opaque.
+        strict: Whether to reject a string in place of a number or a boolean. Pass False for bodies
+            from `vault write`, which sends every value as a string.
     """
+    decoder: msgspec.json.Decoder[T] = _cached_decoder(struct, strict=strict)
     return _decode(context.body or (b"{}" if allow_empty else b""), decoder, check_nested_keys)
 
 

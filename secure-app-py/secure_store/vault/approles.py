@@ -32,7 +32,6 @@ UseCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] | None
 NEVER = "0001-01-01T00:00:00Z"  # Go's zero time.
 # Types that are meant for token roles. For an AppRole, Vault replaces them and warns.
 _TOKEN_TYPE_ALIASES = {"default-service": "service", "default-batch": "batch"}
-_encode = msgspec.json.Encoder().encode
 
 
 class _RoleBody(msgspec.Struct, frozen=True):
@@ -98,7 +97,7 @@ def _read_approle(request: RequestContext) -> AppRole:
 
 
 def _respond(request: RequestContext, data: object, headers: Headers = ()) -> Response:
-    return envelope(request, _encode(data), headers=headers, mount_type="approle")
+    return envelope(request, msgspec.json.encode(data), headers=headers, mount_type="approle")
 
 
 def _respond_with_keys(request: RequestContext, keys: list[str]) -> Response:
@@ -264,7 +263,11 @@ async def _issue_secret_id(
     }
     warnings = unknown_field_warnings(request, _SecretIdBody, "role_name")
     return envelope(
-        request, _encode(data), headers=issued.headers, mount_type="approle", warnings=warnings
+        request,
+        msgspec.json.encode(data),
+        headers=issued.headers,
+        mount_type="approle",
+        warnings=warnings,
     )
 
 

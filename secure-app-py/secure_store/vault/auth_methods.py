@@ -13,7 +13,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 _DISPLAY_NAMES = {"kubernetes": "Kubernetes", "jwt": "JWT", "oidc": "OIDC"}
 _ADVICE = "use AppRole, at auth/approle"
 _CONFIG = {"default_lease_ttl": 0, "max_lease_ttl": 0, "token_type": "default-service"}
-_encode = msgspec.json.Encoder().encode
 
 AUTH_METHODS = {
     f"{method}/": {
@@ -35,7 +34,9 @@ class _Body(msgspec.Struct, frozen=True):
 
 def list_methods(request: RequestContext) -> Response:
     """Handle `GET sys/auth`."""
-    return envelope(request, _encode(AUTH_METHODS), mount_type="system", is_flattened=True)
+    return envelope(
+        request, msgspec.json.encode(AUTH_METHODS), mount_type="system", is_flattened=True
+    )
 
 
 def read_method(request: RequestContext) -> Response:
@@ -46,7 +47,7 @@ def read_method(request: RequestContext) -> Response:
         raise ApiError(400, f"No auth engine at {name}/")
     method = AUTH_METHODS[f"{name}/"]
     data = method if name == path else {**_CONFIG, "description": method["description"]}
-    return envelope(request, _encode(data), mount_type="system", is_flattened=True)
+    return envelope(request, msgspec.json.encode(data), mount_type="system", is_flattened=True)
 
 
 def enable_method(request: RequestContext) -> Response:

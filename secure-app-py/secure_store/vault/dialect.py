@@ -6,7 +6,6 @@ import re
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from functools import cache
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -54,8 +53,10 @@ def reject_unsupported_headers(request: RequestContext) -> None:
 def read_body(request: RequestContext, struct: type[T]) -> T:
     """Check the headers and decode the body, which may be empty or null. Raise ApiError 400."""
     reject_unsupported_headers(request)
-    decoder = _lenient_decoder(cast("Any", struct))
-    body = read_json(request, decoder, allow_empty=True, check_nested_keys=True)
+    optional_struct = cast("Any", struct) | None
+    body = read_json(
+        request, optional_struct, allow_empty=True, check_nested_keys=True, strict=False
+    )
     return cast("T", body or struct())
 
 
@@ -69,12 +70,6 @@ def unknown_field_warnings(
     fields = read_body(request, dict[str, msgspec.Raw])
     names = sorted(fields.keys() - {*struct.__struct_fields__, *harmless})
     return [f"Endpoint ignored these unrecognized parameters: [{' '.join(names)}]"] if names else []
-
-
-@cache
-def _lenient_decoder(struct: Any) -> msgspec.json.Decoder[Any]:
-    # `vault write` sends every value as a string.
-    return msgspec.json.Decoder(struct | None, strict=False)
 
 
 def envelope(

@@ -17,7 +17,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 128, 512
 # The metadata of every token stays in memory, so it has a lower limit.
 MAX_TOKEN_METADATA_BYTES = 2048
-_encode = msgspec.json.Encoder().encode
 
 
 def split_names(names: NameList) -> list[str]:
@@ -61,7 +60,7 @@ def parse_key_values(text: str, field: str) -> dict[str, Any]:
 
 def parse_metadata(entries: dict[str, Any], field: str) -> dict[str, str]:
     """Return the metadata of a token or secret ID with string values, or raise ApiError 400."""
-    if len(_encode(entries)) > MAX_TOKEN_METADATA_BYTES:
+    if len(msgspec.json.encode(entries)) > MAX_TOKEN_METADATA_BYTES:
         raise ApiError(400, f"{field} must not exceed {MAX_TOKEN_METADATA_BYTES} bytes")
     return _stringify(entries)
 
@@ -88,6 +87,6 @@ def parse_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
 
 def _stringify(entries: dict[str, Any]) -> dict[str, str]:
     return {
-        name: value if isinstance(value, str) else _encode(value).decode()
+        name: value if isinstance(value, str) else msgspec.json.encode(value).decode()
         for name, value in entries.items()
     }

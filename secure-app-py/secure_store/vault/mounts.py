@@ -177,7 +177,7 @@ def _implicit_mount(path: str, user_agent: str) -> str:
 async def enable_mount(request: RequestContext) -> Response:
     """Handle `POST sys/mounts/<path>` (`vault secrets enable`), and `POST` to its `/tune`."""
     mount = _authorize_mount_change(request)
-    body = read_json(request, msgspec.json.Decoder(_MountRequest))
+    body = read_json(request, _MountRequest)
     version = str((body.options or {}).get("version", ""))
     if mount.endswith("/tune"):
         if version not in ("", "2"):

@@ -95,9 +95,6 @@ class _Query(msgspec.Struct, frozen=True):
     list: str = ""
 
 
-_versions_decoder = msgspec.json.Decoder(_VersionsBody)
-# `vault write` sends every value as a string.
-_metadata_decoder = msgspec.json.Decoder(_MetadataBody, strict=False)
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -440,7 +437,7 @@ async def _requested_versions(
 ) -> tuple[str, list[Version]]:
     """Return the key, and the versions listed in the body that exist."""
     key = _authorized_key(request, verb)
-    listed = read_json(request, _versions_decoder).versions
+    listed = read_json(request, _VersionsBody).versions
     numbers = set(
         map(_parse_version_number, listed if isinstance(listed, tuple) else str(listed).split(","))
     )
@@ -465,7 +462,7 @@ async def delete_metadata(request: RequestContext) -> Response:
 async def write_metadata(request: RequestContext) -> Response:
     """Update a key's settings. `custom_metadata`, if given, replaces the existing entries."""
     key = _authorized_key(request, "write")
-    body = read_json(request, _metadata_decoder)
+    body = read_json(request, _MetadataBody, strict=False)
     fields: dict[str, object] = dict(_requested_settings(body))
     if body.custom_metadata is not None:
         fields["notes"] = parse_custom_metadata(body.custom_metadata)
@@ -477,7 +474,7 @@ async def write_metadata(request: RequestContext) -> Response:
 async def patch_metadata(request: RequestContext) -> Response:
     """Update a key's settings. `custom_metadata` is merged with the existing entries."""
     key = _authorized_key(request, "write")
-    body = read_json(request, _metadata_decoder)
+    body = read_json(request, _MetadataBody, strict=False)
     fields: dict[str, object] = dict(_requested_settings(body))
     entries = body.custom_metadata or {}
     new_notes = parse_custom_metadata(
@@ -551,7 +548,7 @@ async def write_config(request: RequestContext) -> Response:
     """Accept a mount configuration only if it matches the fixed settings."""
     key_prefix(request.path_params["mount"])  # Raises a 404 for a reserved mount.
     access.require(request, "admin", "admin")
-    body = read_json(request, _metadata_decoder)
+    body = read_json(request, _MetadataBody, strict=False)
     ttl_ms = parse_duration(body.delete_version_after or 0)
     if body.max_versions not in (None, 0, DEFAULT_MAX_VERSIONS) or body.cas_required or ttl_ms:
         raise ApiError(

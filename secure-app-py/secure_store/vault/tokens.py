@@ -40,7 +40,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 # for Vault's root token, and `vault agent` would otherwise log in again every second.
 NEVER_EXPIRES_S = MAX_TTL_MS // 1000
 TOKEN_TYPES = ("", "default", "service", "batch")
-_encode = msgspec.json.Encoder().encode
 
 
 class _CreateBody(msgspec.Struct, frozen=True):
@@ -226,7 +225,7 @@ def list_accessors(request: RequestContext) -> Response:
     ]
     if not accessors:
         raise not_found()
-    return envelope(request, _encode({"keys": accessors}), mount_type="token")
+    return envelope(request, msgspec.json.encode({"keys": accessors}), mount_type="token")
 
 
 def _describe(request: RequestContext, token: PutToken, secret: str) -> Response:
@@ -255,7 +254,7 @@ def _describe(request: RequestContext, token: PutToken, secret: str) -> Response
     }
     if token.is_periodic:
         data["period"] = data["creation_ttl"]
-    return envelope(request, _encode(data), mount_type="token")
+    return envelope(request, msgspec.json.encode(data), mount_type="token")
 
 
 # --- Renewing

@@ -26,8 +26,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 
 # A request stops adding credentials at this number, so that its record does not delay heartbeats.
 BATCH_SIZE = 1000
-_decoder = msgspec.json.Decoder(AdoptBody)
-_encode = msgspec.json.Encoder().encode
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +40,7 @@ class _AffectedAppRole:
 async def adopt_tokens(context: RequestContext) -> Response:
     """Make the caller the ancestor of the next batch of another static token's credentials."""
     service, principal = context.service, context.principal
-    name = read_json(context, _decoder, check_nested_keys=True).accessor
+    name = read_json(context, AdoptBody, check_nested_keys=True).accessor
     if not (name.startswith(FILE_PREFIX) and name.isprintable()) or name == principal.name:
         detail = "expected the name of another static token, such as file:ops"
         raise ApiError(400, "Invalid field", field="accessor", detail=detail)
@@ -128,7 +126,7 @@ def _approle_ops(affected: _AffectedAppRole, adoption: Adoption) -> list[Op]:
     approle = msgspec.structs.replace(
         affected.approle, ceilings=adoption.apply(affected.approle.ceilings)
     )
-    ops: list[Op] = [SetOp(approle.key, _encode(approle), affected.version)]
+    ops: list[Op] = [SetOp(approle.key, msgspec.json.encode(approle), affected.version)]
     for stored in affected.secret_ids:
         # A key's version number counts its uses, so the key starts again with the remaining uses.
         secret_id = msgspec.structs.replace(
@@ -139,6 +137,6 @@ def _approle_ops(affected: _AffectedAppRole, adoption: Adoption) -> list[Op]:
         ops += [
             CheckOp(stored.key, stored.version),
             DestroyOp(stored.key, None),
-            SetOp(stored.key, _encode(secret_id)),
+            SetOp(stored.key, msgspec.json.encode(secret_id)),
         ]
     return ops

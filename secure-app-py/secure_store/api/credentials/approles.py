@@ -194,19 +194,14 @@ class SecretIds(msgspec.Struct, frozen=True):
 
 
 DEFAULT_TOKEN_TTL_MS = 3_600_000
-_approle_decoder = msgspec.json.Decoder(AppRoleBody)
-_secret_id_decoder = msgspec.json.Decoder(SecretIdBody)
-_destroy_decoder = msgspec.json.Decoder(DestroySecretIdBody)
-_login_decoder = msgspec.json.Decoder(LoginBody)
-_method_decoder = msgspec.json.Decoder(_LoginMethod)
 
 
 async def login(context: RequestContext) -> Response:
     """Exchange an AppRole's credentials for a token."""
-    if read_json(context, _method_decoder).jwt is not None:
+    if read_json(context, _LoginMethod).jwt is not None:
         detail = "log in with an AppRole's role_id and secret_id"
         raise ApiError(400, "Kubernetes and JWT login are not supported", detail=detail)
-    body = read_json(context, _login_decoder, check_nested_keys=True)
+    body = read_json(context, LoginBody, check_nested_keys=True)
     return new_token_response(context, await log_in(context, body.role_id, body.secret_id))
 
 
@@ -223,7 +218,7 @@ def get_approle(context: RequestContext) -> Response:
 
 async def put_approle(context: RequestContext) -> Response:
     """Create an AppRole, or replace its settings. Its role ID and secret IDs remain."""
-    body = read_json(context, _approle_decoder, check_nested_keys=True)
+    body = read_json(context, AppRoleBody, check_nested_keys=True)
     name = registry.authorize(context, context.path_params["name"])
     default_ttl_ms = min(DEFAULT_TOKEN_TTL_MS, body.token_max_ttl_ms or DEFAULT_TOKEN_TTL_MS)
     settings = registry.AppRoleSettings(
@@ -250,7 +245,7 @@ async def delete_approle(context: RequestContext) -> Response:
 
 async def create_secret_id(context: RequestContext) -> Response:
     """Issue a secret ID for an AppRole."""
-    body = read_json(context, _secret_id_decoder, allow_empty=True, check_nested_keys=True)
+    body = read_json(context, SecretIdBody, allow_empty=True, check_nested_keys=True)
     name = registry.authorize(context, context.path_params["name"])
     spec = registry.SecretIdSpec(ttl_ms=body.ttl_ms or 0, uses=body.uses or 0)
     issued = await registry.create_secret_id(context, name, spec)
@@ -282,7 +277,7 @@ def list_secret_ids(context: RequestContext) -> Response:
 
 async def destroy_secret_id(context: RequestContext) -> Response:
     """Remove one secret ID of an AppRole."""
-    body = read_json(context, _destroy_decoder, check_nested_keys=True)
+    body = read_json(context, DestroySecretIdBody, check_nested_keys=True)
     name = registry.authorize(context, context.path_params["name"])
     access.require_primary(context.service)
     approle, _ = registry.require(context.service, name)

@@ -40,10 +40,6 @@ from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
-_token_decoder = msgspec.json.Decoder(TokenBody)
-_child_decoder = msgspec.json.Decoder(ChildTokenBody)
-_renew_decoder = msgspec.json.Decoder(RenewBody)
-_revoke_decoder = msgspec.json.Decoder(RevokeBody)
 _encode = msgspec.json.Encoder().encode
 
 
@@ -132,7 +128,7 @@ def _describe_token(service: Service, token: PutToken) -> dict[str, object]:
 
 async def create_token(context: RequestContext) -> Response:
     """Create a child of the caller's token, if the caller may administer tokens."""
-    body = read_json(context, _token_decoder, check_nested_keys=True)
+    body = read_json(context, TokenBody, check_nested_keys=True)
     spec = _token_spec(body, body.roles)
     access.require(context, "admin", "tokens")
     return new_token_response(context, await token_lifecycle.create_child(context, spec))
@@ -140,7 +136,7 @@ async def create_token(context: RequestContext) -> Response:
 
 async def create_child_token(context: RequestContext) -> Response:
     """Create a child of the caller's token. This needs no permission."""
-    body = read_json(context, _child_decoder, allow_empty=True, check_nested_keys=True)
+    body = read_json(context, ChildTokenBody, allow_empty=True, check_nested_keys=True)
     spec = _token_spec(body, body.roles or context.principal.roles)
     return new_token_response(context, await token_lifecycle.create_child(context, spec))
 
@@ -171,7 +167,7 @@ def new_token_response(context: RequestContext, issued: IssuedToken) -> Response
 
 async def renew_self(context: RequestContext) -> Response:
     """Extend the lifetime of the caller's token. A token that never expires stays unchanged."""
-    body = read_json(context, _renew_decoder, allow_empty=True, check_nested_keys=True)
+    body = read_json(context, RenewBody, allow_empty=True, check_nested_keys=True)
     if not context.principal.expires_ms:
         return json_response(TokenRenewed("ok", None))
     token, headers = await token_lifecycle.renew(context, context.principal.accessor, body.ttl_ms)
@@ -188,7 +184,7 @@ async def revoke_self(context: RequestContext) -> Response:
 
 async def revoke_token(context: RequestContext) -> Response:
     """Revoke a token and its descendants. A parent needs no permission to revoke its child."""
-    body = read_json(context, _revoke_decoder, check_nested_keys=True)
+    body = read_json(context, RevokeBody, check_nested_keys=True)
     token_lifecycle.describe_revocation(context, body.accessor)
     if not token_lifecycle.is_own_child(context, body.accessor):
         access.require(context, "admin", "tokens")

@@ -56,8 +56,6 @@ from secure_store.vendor.nodekit.sessions import parse_key
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 IDEMPOTENCY_TTL_MS = 24 * 3_600_000
-_delete_decoder = msgspec.json.Decoder(DeleteBody)
-_version_decoder = msgspec.json.Decoder(VersionBody)
 _encode = msgspec.json.Encoder().encode
 
 _VALUE_TEMPLATE = b'{"key":%s,"value":%s}'
@@ -138,7 +136,7 @@ async def set_value(context: RequestContext) -> Response:
 
 async def delete(context: RequestContext) -> Response:
     """Soft-delete the current version of a key."""
-    body = read_json(context, _delete_decoder)
+    body = read_json(context, DeleteBody)
     key = context.key = validate_key(body.key)
     access.require(context, "delete", key)
     op = DeleteOp(key, body.expected_version)
@@ -147,7 +145,7 @@ async def delete(context: RequestContext) -> Response:
 
 async def undelete(context: RequestContext) -> Response:
     """Restore a soft-deleted version."""
-    body = read_json(context, _version_decoder)
+    body = read_json(context, VersionBody)
     key = context.key = validate_key(body.key)
     access.require(context, "delete", key)
     op = UndeleteOp(key, body.version)
@@ -156,7 +154,7 @@ async def undelete(context: RequestContext) -> Response:
 
 async def destroy(context: RequestContext) -> Response:
     """Permanently remove a version or a whole key."""
-    body = read_json(context, _version_decoder)
+    body = read_json(context, VersionBody)
     key = context.key = validate_key(body.key)
     access.require(context, "destroy", key)
     op = DestroyOp(key, body.version)
@@ -205,14 +203,11 @@ async def write(
     ops: tuple[Op, ...],
     render: Callable[[list[int]], bytes],
     *,
-    cache_response: bool = True,
     report_index: bool = False,
     key: str | None = None,
 ) -> Response:
     """Call `submit_write`, and respond with the body that `render` returns."""
-    result, headers = await submit_write(
-        context, ops, render, cache_response=cache_response, report_index=report_index, key=key
-    )
+    result, headers = await submit_write(context, ops, render, report_index=report_index, key=key)
     return Response(result.body, 200, headers)
 
 
