@@ -16,9 +16,6 @@ from secure_store.cli.failures import exit_on_failure
 from secure_store.vendor.nodekit.config.settings import canonical_flag
 from secure_store.vendor.nodekit.system import process
 
-Callback = Callable[..., int]
-"""The function behind a command. It returns the exit code."""
-
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 # A long flag with an optional `=value`. Word processors replace `--` with typographic dashes, so
@@ -32,6 +29,7 @@ class Command(click.Command):
 
     Case, hyphens and underscores are ignored, so `--dataDir` and `--data-dir` mean `--data_dir`.
     The command exits with the code that its callback returns, or as `failures.py` describes.
+    A callback that returns None has succeeded.
     """
 
     def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
@@ -41,7 +39,7 @@ class Command(click.Command):
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Run the command and exit."""
         with exit_on_failure():
-            ctx.exit(super().invoke(ctx))
+            ctx.exit(super().invoke(ctx) or 0)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, or exit after a usage error or `--help`."""

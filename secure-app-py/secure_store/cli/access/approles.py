@@ -71,7 +71,7 @@ approle_group = Group(
 @connection_options()
 def put_approle(
     connection: ConnectionOptions, name: str, roles: tuple[str, ...], **settings: Any
-) -> int:
+) -> None:
     """Create an AppRole or replace its settings, and print it as JSON.
 
     An existing AppRole keeps its role ID and its secret IDs. A setting that is not given returns to
@@ -95,16 +95,14 @@ def put_approle(
             )
     warn_about_roles(approle["undefined_roles"])
     _print_json(approle)
-    return 0
 
 
 @approle_group.command("get", examples=["main.py approle get web"])
 @_name_argument
 @connection_options()
-def get_approle(connection: ConnectionOptions, name: str) -> int:
+def get_approle(connection: ConnectionOptions, name: str) -> None:
     """Print an AppRole's role ID and settings as JSON."""
     _print_json(run_admin_request(connection, lambda client: client.approle(name)))
-    return 0
 
 
 def _print_json(value: object) -> None:
@@ -113,11 +111,10 @@ def _print_json(value: object) -> None:
 
 @approle_group.command("list", examples=["main.py approle list"])
 @connection_options()
-def list_approles(connection: ConnectionOptions) -> int:
+def list_approles(connection: ConnectionOptions) -> None:
     """List the names of the AppRoles."""
     for name in run_admin_request(connection, lambda client: client.approles()):
         echo(name)
-    return 0
 
 
 @approle_group.command("delete", examples=["main.py approle delete web"])
@@ -146,7 +143,7 @@ def create_secret_id(
     ttl: timedelta | None,
     uses: int | None,
     out: str | None,
-) -> int:
+) -> None:
     """Issue a secret ID, and print it with the role ID as JSON.
 
     `login --secret_id_file` reads this output. The secret ID cannot be retrieved later.
@@ -159,14 +156,13 @@ def create_secret_id(
         revoke=lambda client, created: client.destroy_secret_id(name, created.accessor),
     )
     report_file(out, secret_id.accessor, secret_id.expires_ms)
-    return 0
 
 
 @approle_group.command("list-secret-ids", examples=["main.py approle list-secret-ids web"])
 @_name_argument
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @connection_options()
-def list_secret_ids(connection: ConnectionOptions, name: str, as_json: bool) -> int:
+def list_secret_ids(connection: ConnectionOptions, name: str, as_json: bool) -> None:
     """List an AppRole's secret IDs by accessor, without their secrets."""
     rows = run_admin_request(connection, lambda client: client.secret_ids(name))
     if not as_json:
@@ -179,7 +175,6 @@ def list_secret_ids(connection: ConnectionOptions, name: str, as_json: bool) -> 
             for row in rows
         ]
     terminal.print_table(("accessor", "created", "expires", "uses_left"), rows, always_json=as_json)
-    return 0
 
 
 @approle_group.command(
@@ -215,7 +210,7 @@ def destroy_secret_id(connection: ConnectionOptions, name: str, accessor: str) -
 @connection_options()
 def login_command(
     connection: ConnectionOptions, role_id: str | None, secret_id_file: str | None, out: str | None
-) -> int:
+) -> None:
     """Log in with an AppRole, and print the new token."""
     stored_role_id, secret_id = _read_secret_id(secret_id_file)
     role_id = role_id or stored_role_id or encoding.strip(os.environ.get(ROLE_ID_VARIABLE, ""))
@@ -239,7 +234,6 @@ def login_command(
     )
     warn_about_roles(token.undefined_roles)
     report_file(out, token.accessor, token.expires_ms)
-    return 0
 
 
 def _read_secret_id(file: str | None) -> tuple[str, str]:

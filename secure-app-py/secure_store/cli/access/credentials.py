@@ -12,7 +12,7 @@ from typing import TypeVar
 import click
 
 from secure_store.cli.common import echo, expand_path, format_time, warn
-from secure_store.cli.parsing import Callback
+from secure_store.cli.parsing import Decorator
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, Written
 from secure_store.config import ConfigError
@@ -24,7 +24,7 @@ T = TypeVar("T")
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
-def duration_option(name: str, help: str) -> Callable[[Callback], Callback]:
+def duration_option(name: str, help: str) -> Decorator:
     """Return an option whose value is a `timedelta`, or None if the option is omitted."""
     return click.option(f"--{name}", type=_parse_duration, metavar="DURATION", help=help)
 
@@ -41,7 +41,7 @@ def _parse_duration(text: str) -> timedelta:
         raise ValueError(f"the duration {text!r} is too long") from None
 
 
-def out_option(noun: str) -> Callable[[Callback], Callback]:
+def out_option(noun: str) -> Decorator:
     """Return the `--out` option, whose value is for `deliver`."""
     return click.option(
         "--out", metavar="FILE", help=f"Write the {noun} to this new file (mode 0600)."

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import click
 import msgspec
 
 from secure_store.cli.access.credentials import report_revocation, report_warnings
-from secure_store.cli.common import echo, expand_path
+from secure_store.cli.client.values import read_file
+from secure_store.cli.common import echo
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.config import ConfigError
@@ -42,17 +42,16 @@ policy_group = Group(
 @policy_group.command("get", examples=["main.py policy get user"])
 @click.argument("role")
 @connection_options()
-def get_policy(connection: ConnectionOptions, role: str) -> int:
+def get_policy(connection: ConnectionOptions, role: str) -> None:
     """Print the rules of a role as JSON."""
     _validate_role(role)
     rules = run_admin_request(connection, lambda client: client.policy(role))
     echo(msgspec.json.format(msgspec.json.encode(rules)).decode())
-    return 0
 
 
 @policy_group.command("list", examples=["main.py policy list"])
 @connection_options()
-def list_policies(connection: ConnectionOptions) -> int:
+def list_policies(connection: ConnectionOptions) -> None:
     """List all roles and their rules."""
     roles = run_admin_request(connection, lambda client: client.policies())
     for role, rules in sorted(roles.items()):
@@ -61,7 +60,6 @@ def list_policies(connection: ConnectionOptions) -> int:
             echo(f"{role}  {effect}  {rule['pattern']}  {verbs}")
         if not rules:
             echo(f"{role}  (no rules)")
-    return 0
 
 
 @policy_group.command(
@@ -74,7 +72,7 @@ def list_policies(connection: ConnectionOptions) -> int:
 @click.argument("role")
 @click.argument("file")
 @connection_options()
-def put_policy(connection: ConnectionOptions, role: str, file: str) -> int:
+def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
     """Replace the rules of a role.
 
     FILE contains a JSON list of rules, or an object with that list under "rules". A rule has a
@@ -86,7 +84,6 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> int:
     note = " (the replica is unreachable)" if result.degraded else ""
     echo(f"put {role}: {len(rules)} rules{note}")
     report_warnings(result)
-    return 0
 
 
 @policy_group.command("delete", examples=["main.py policy delete billing"])
@@ -148,8 +145,8 @@ def _read_rules(source: str, role: str, *, require_role: bool = False) -> tuple[
 
     If a policies file does not define the role, the result is empty unless `require_role` is set.
     """
+    raw = read_file(source)
     try:
-        raw = sys.stdin.buffer.read() if source == "-" else expand_path(source).read_bytes()
         document = strict_json.decode(raw, Any)
         if isinstance(document, dict):
             if require_role and role not in document and "rules" not in document:
@@ -157,8 +154,6 @@ def _read_rules(source: str, role: str, *, require_role: bool = False) -> tuple[
             document = document[role] if role in document else document.get("rules", [])
         rules = strict_json.decode(msgspec.json.encode(document), tuple[Rule, ...])
         check_rules(rules)
-    except OSError as e:
-        raise ConfigError(f"{source}: {e.strerror}") from None
     except (ValueError, RecursionError) as e:  # ValueError covers PolicyError and msgspec's errors.
         raise ConfigError(f"{source}: {e}") from None
     return rules

@@ -83,13 +83,13 @@ _token_options = option_group(
 @connection_options()
 def create_token(
     connection: ConnectionOptions, options: _TokenOptions, roles: tuple[str, ...]
-) -> int:
+) -> None:
     """Create a token.
 
     The token is printed as JSON, or written to --out. It cannot be retrieved later. --token_file
     accepts both forms.
     """
-    return _create(connection, options, roles, SecureClient.create_token)
+    _create(connection, options, roles, SecureClient.create_token)
 
 
 @token_group.command("child", examples=["main.py token child --ttl 10m --name backup-job"])
@@ -100,12 +100,12 @@ def create_token(
 @connection_options()
 def create_child(
     connection: ConnectionOptions, options: _TokenOptions, roles: tuple[str, ...]
-) -> int:
+) -> None:
     """Create a child of your own token, for example for one job.
 
     Unlike `token create`, this needs no permission. The output is the same.
     """
-    return _create(connection, options, roles or None, SecureClient.create_child_token)
+    _create(connection, options, roles or None, SecureClient.create_child_token)
 
 
 def _create(
@@ -113,7 +113,7 @@ def _create(
     options: _TokenOptions,
     roles: tuple[str, ...] | None,
     method: Callable[..., Awaitable[NewToken]],
-) -> int:
+) -> None:
     if options.renewable and options.ttl is None:
         raise ConfigError("--renewable requires --ttl")
     settings = asdict(options)
@@ -127,7 +127,6 @@ def _create(
     )
     warn_about_roles(token.undefined_roles)
     report_file(out, token.accessor, token.expires_ms)
-    return 0
 
 
 def _format_json(token: NewToken) -> str:
@@ -138,11 +137,10 @@ def _format_json(token: NewToken) -> str:
 @token_group.command("renew-self", examples=["main.py token renew-self --token_file ci.token"])
 @duration_option("ttl", "New lifetime from now. Default: the token's original lifetime.")
 @connection_options()
-def renew_self(connection: ConnectionOptions, ttl: timedelta | None) -> int:
+def renew_self(connection: ConnectionOptions, ttl: timedelta | None) -> None:
     """Extend the lifetime of your own token."""
     expires_ms = run_admin_request(connection, lambda client: client.renew_self(ttl=ttl))
     echo(f"expires {format_time(expires_ms)}")
-    return 0
 
 
 @token_group.command("revoke-self", examples=["main.py token revoke-self --token_file ci.token"])
@@ -169,13 +167,13 @@ def capabilities(connection: ConnectionOptions, key: str) -> int:
 @token_group.command("list", examples=["main.py token list", "main.py token list --json"])
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @connection_options()
-def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
+def list_tokens(connection: ConnectionOptions, as_json: bool) -> None:
     """List tokens by accessor, without their secrets."""
     tokens = run_admin_request(connection, lambda client: client.tokens())
     if as_json:
         for token in tokens:
             echo(msgspec.json.encode(token).decode())
-        return 0
+        return
     rows = [("ACCESSOR", "ROLES", "EXPIRES", "USES LEFT", "PARENT", "NAME", "LIMITED BY")]
     rows += [
         (
@@ -192,7 +190,6 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> int:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
-    return 0
 
 
 @token_group.command(
@@ -251,7 +248,7 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     help="A role. Can be repeated. Default: admin.",
 )
 @click.option("--name", default="admin", help="Name of the token in the audit log. Default: admin.")
-def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> int:
+def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
     """Create a static token without contacting a node.
 
     This command generates a random token, adds its SHA-256 hash to FILE and prints the token once.
@@ -290,7 +287,6 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> int:
         else:
             write_durably(path, previous_content, is_secret=True)
         raise ConfigError(f"cannot print the token, so {path} was left unchanged: {e}") from None
-    return 0
 
 
 def _encode_tokens_file(entries: Sequence[StaticToken]) -> bytes:

@@ -127,7 +127,7 @@ def init_command(
     relay_port: int | None,
     aliases: tuple[str, ...],
     out: str,
-) -> int:
+) -> None:
     """Prepare a new pair for the hosts PRIMARY and REPLICA. WITNESS enables automatic failover.
 
     Give each host as the name or IP address that clients and the other hosts use, with an optional
@@ -151,7 +151,6 @@ def init_command(
     with creating_setup(directory, nodes, instructions) as root:
         _write_files(root, layout)
     echo(instructions)
-    return 0
 
 
 def _relay_address(addresses: dict[str, Address], port: int) -> Address:

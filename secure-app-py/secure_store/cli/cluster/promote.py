@@ -24,7 +24,7 @@ from secure_store.cli.remote import (
 )
 @click.option("--force", is_flag=True, help="Promote without the old primary's consent.")
 @connection_options(single_node=True)
-def promote_command(connection: ConnectionOptions, force: bool) -> int:
+def promote_command(connection: ConnectionOptions, force: bool) -> None:
     """Make a replica the primary.
 
     The replica at --url rejects the promotion (exit code 1) if it may be missing writes that the
@@ -37,4 +37,3 @@ def promote_command(connection: ConnectionOptions, force: bool) -> int:
     )
     forced = ", forced" if result["forced"] else ""
     echo(f"{url} is the primary: epoch {result['epoch']}, from record {result['seq']}{forced}")
-    return 0

@@ -139,7 +139,7 @@ def verify_log(
 )
 def archive_log(
     node: NodeOptions, audit_files: tuple[str, ...], destination: str, accept: str | None
-) -> int:
+) -> None:
     """Move old log segments to an archive directory.
 
     This command moves every full segment (64 MiB). The node may be running. Afterward, both the
@@ -175,7 +175,6 @@ def archive_log(
         else:
             first_seq, count = archived
             echo(f"{log}: now starts at entry {first_seq}; {count} segments moved to {directory}")
-    return 0
 
 
 def _load_anchors(

@@ -38,7 +38,7 @@ from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 @node_options
 @click.option("--out", metavar="FILE", help="Write the backup to this new file (mode 0600).")
 @click.option("--verify", "existing", metavar="FILE", help="Verify this backup instead.")
-def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> int:
+def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> None:
     """Create or verify a backup.
 
     A backup is a consistent, encrypted copy of a node's store in a single file. The node may be
@@ -57,7 +57,6 @@ def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> 
             raise ConfigError("exactly one of --out and --verify is required")
     except (BackupError, OSError) as e:
         raise CommandError(e) from None
-    return 0
 
 
 @click.command(
@@ -71,7 +70,7 @@ def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> 
 @node_options
 @click.option("--from", "source", required=True, metavar="FILE", help="The backup to restore.")
 @click.option("--without_tokens", is_flag=True, help="Discard all tokens and secret IDs.")
-def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int:
+def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> None:
     """Restore a data directory from a backup.
 
     The directory must be empty or absent. The whole backup is verified first. The restored node is
@@ -111,7 +110,6 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int
             "so are secret IDs that were destroyed or used up, and deleted AppRoles; check each "
             "AppRole's secret IDs"
         )
-    return 0
 
 
 def _create_backup(node: NodeOptions, out: str) -> None:

@@ -31,7 +31,7 @@ from secure_store.cli.common import (
 )
 from secure_store.cli.failures import CommandError
 from secure_store.cli.maintenance.directory import DirectoryDoctor, private_copy
-from secure_store.cli.parsing import Callback, Command
+from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import Refused, SecureClient, SecureError
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, https_url
@@ -401,7 +401,7 @@ CHECKS: dict[str, Callable[[DoctorContext], list[str]]] = {
 }
 
 
-def _ignore_node_flags(callback: Callback) -> Callback:
+def _ignore_node_flags(callback: Callable[..., int]) -> Callable[..., int]:
     for flag in _IGNORED_NODE_FLAGS:
         callback = click.option(flag, hidden=True, expose_value=False)(callback)
     for flag in ("--behind_nat", "--classroom", "--require_prepared_dir"):  # A value is optional.

@@ -47,7 +47,7 @@ POLL_INTERVAL_S = 0.2
 @click.option("--key", default=DEFAULT_KEY, show_default=True, help="Private key file to create.")
 @click.option("--host", "hosts", multiple=True, help="A host name or IP address. Can be repeated.")
 @click.option("--days", default=825, show_default=True, help="Validity period in days.")
-def cert_command(cert: str, key: str, hosts: tuple[str, ...], days: int) -> int:
+def cert_command(cert: str, key: str, hosts: tuple[str, ...], days: int) -> None:
     """Generate a self-signed P-256 certificate and its key.
 
     The key file gets mode 0600. Existing files are never overwritten.
@@ -63,7 +63,6 @@ def cert_command(cert: str, key: str, hosts: tuple[str, ...], days: int) -> int:
     except OSError as e:
         raise ConfigError(f"{e.filename or cert_path}: {e.strerror}") from None
     echo(f"created {cert_path} and {key_path}")
-    return 0
 
 
 class _KeyGroup(Group):
@@ -90,7 +89,7 @@ key_group = _KeyGroup(
 
 @key_group.command("make", examples=["main.py key make /secure/a.key"])
 @click.argument("file")
-def make_key(file: str) -> int:
+def make_key(file: str) -> None:
     """Generate a master key and write it to a new file (mode 0600)."""
     path = expand_path(file)
     if path.exists():
@@ -100,7 +99,6 @@ def make_key(file: str) -> int:
     except OSError as e:
         raise ConfigError(f"{path}: {e.strerror}") from None
     echo(f"created {path}; keep a copy elsewhere, because the data cannot be read without it")
-    return 0
 
 
 @key_group.command(

@@ -49,7 +49,7 @@ PAGE_BYTES = 8 << 20
 )
 @node_options
 @click.argument("files", nargs=-1)
-def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
+def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> None:
     """Show the writes that were lost in a forced promotion.
 
     A replaced primary whose history has diverged saves its old database as a quarantined copy. This
@@ -76,7 +76,6 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
     except (sqlite3.Error, CorruptDataError, msgspec.MsgspecError) as e:
         raise CommandError(str(e)) from None
     warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, AppRoles)")
-    return 0
 
 
 def _print_lost_changes(copy: Database, current: Database) -> int:
