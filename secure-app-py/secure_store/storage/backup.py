@@ -311,18 +311,16 @@ def _read_manifest(f: BinaryIO, path: Path) -> tuple[Manifest, bytes]:
 
 
 def _check_database(database_path: Path, keyring: Keyring, manifest: Manifest, path: Path) -> None:
-    database = Database(database_path, keyring)
     try:
-        database.begin_read()
-        problems = list(database.inspect())
-        last, durable = database.last(), database.load_state()
-        database.end_read()
-        if not problems:
-            _count_restored_keys(database)
+        with closing(Database(database_path, keyring)) as database:
+            database.begin_read()
+            problems = list(database.inspect())
+            last, durable = database.last(), database.load_state()
+            database.end_read()
+            if not problems:
+                _count_restored_keys(database)
     except (sqlite3.Error, CorruptDataError) as e:
         raise BackupError(f"{path} is corrupt: {e}") from None
-    finally:
-        database.close()
     if problems:
         raise BackupError(f"{path} is corrupt: {problems[0]}")
     expected = (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.record_hash)
@@ -415,26 +413,24 @@ def _start_new_cluster(
     """Apply the rest of the log, then make the store the primary of a new cluster."""
     with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
         old_state, position = database.load_state(), database.last()
-        database.begin()
-        _apply_log(database, now_ms)
-        if not keep_tokens:
-            database.drop_tokens()
-        database.drop_log(position)
-        database.save_watermark(AuditWatermark(position.seq, 0))
-        database.save_state(
-            DurableState(
-                role=Role.PRIMARY,
-                cluster_id=cluster_id,
-                epoch=old_state.epoch + 1,
-                mode=old_state.mode,
+        with database.transaction():
+            _apply_log(database, now_ms)
+            if not keep_tokens:
+                database.drop_tokens()
+            database.drop_log(position)
+            database.save_watermark(AuditWatermark(position.seq, 0))
+            database.save_state(
+                DurableState(
+                    role=Role.PRIMARY,
+                    cluster_id=cluster_id,
+                    epoch=old_state.epoch + 1,
+                    mode=old_state.mode,
+                )
             )
-        )
-        database.commit()
     keyring.renew_audit_keys()
     with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
-        database.begin()
-        database.rebuild_summary()
-        database.commit()
+        with database.transaction():
+            database.rebuild_summary()
         database.begin_read()
         if problems := list(database.inspect()):
             raise CorruptDataError(problems[0])

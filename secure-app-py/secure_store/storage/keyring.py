@@ -94,20 +94,15 @@ class Keyring:
         if not self._data_keys:
             raise CorruptDataError("the keyring contains no data key")
         self._ciphers = {key_id: AESGCM(raw) for key_id, raw in self._data_keys.items()}
-        self._active_id = max(self._ciphers)
+        self.active_key = max(self._ciphers)  # The ID of the data key that encrypts new rows.
         self._nonces: deque[bytes] = deque()  # popleft() is atomic, so no nonce is used twice.
         self.audit_mac_key = self._unwrap("audit_mac", file.audit_mac)
         self._sign_seed = self._unwrap("audit_sign", file.audit_sign)
         self.signer = Ed25519PrivateKey.from_private_bytes(self._sign_seed)
 
-    @property
-    def active_key(self) -> int:
-        """The ID of the data key that encrypts new rows."""
-        return self._active_id
-
     def encrypt(self, aad: bytes, plaintext: bytes) -> bytes:
         """Encrypt with the active data key, and bind the ciphertext to `aad`."""
-        active_id = self._active_id  # Read it once, because another thread may rotate the key.
+        active_id = self.active_key  # Read it once, because another thread may rotate the key.
         key_id = active_id.to_bytes(ID_BYTES, "big")
         nonce = self._nonce()
         return key_id + nonce + self._ciphers[active_id].encrypt(nonce, plaintext, key_id + aad)
@@ -146,11 +141,11 @@ class Keyring:
         If `master` is given, all keys are rewrapped with it. An error leaves the keyring unchanged.
         """
         with self._lock:
-            key_id = self._active_id + 1
+            key_id = self.active_key + 1
             raw = os.urandom(KEY_BYTES)
             self._write({**self._data_keys, key_id: raw}, master)
             self._ciphers[key_id] = AESGCM(raw)
-            self._active_id = key_id
+            self.active_key = key_id
         return key_id
 
     @property

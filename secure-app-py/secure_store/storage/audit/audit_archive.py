@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -99,8 +100,7 @@ def _copy_file(source: Path, target: Path) -> None:
     temp_path = target.with_name(f".{target.name}.new")
     with source.open("rb") as f, temp_path.open("wb") as out:
         copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
-        while chunk := f.read(_CHUNK_BYTES):
-            out.write(chunk)
+        shutil.copyfileobj(f, out, _CHUNK_BYTES)
         out.flush()
         sync(out.fileno())
     temp_path.replace(target)

@@ -378,7 +378,7 @@ class AuditLog:
 
     # Progress reports from the writer threads
 
-    def _on_progress(self, worker: SinkWorker) -> None:
+    def _on_progress(self) -> None:
         """Schedule `_update_progress` on the event loop. This runs in a writer thread."""
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._update_progress)
@@ -427,9 +427,6 @@ class AuditLog:
         if self._failure is None:
             self._failure = failure
             self._on_state(failure)
-        self._fail_waiters()
-
-    def _fail_waiters(self) -> None:
         for queue in (self._fsync_waiters, self._write_waiters):
             while queue:
                 _, future = queue.popleft()

@@ -40,9 +40,7 @@ class SinkWorker:
     write.
     """
 
-    def __init__(
-        self, sink: Sink, end: ChainEnd, on_progress: Callable[[SinkWorker], None]
-    ) -> None:
+    def __init__(self, sink: Sink, end: ChainEnd, on_progress: Callable[[], None]) -> None:
         self.sink = sink
         self.written: ChainEnd = end  # Replaced atomically, so the loop needs no lock.
         self.durable: ChainEnd = end
@@ -185,4 +183,4 @@ class SinkWorker:
     def _report(self, failure: str | None) -> None:
         """Report progress to the event loop. `failure` is None after a successful write."""
         self.failure = failure
-        self._on_progress(self)
+        self._on_progress()

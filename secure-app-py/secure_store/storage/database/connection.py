@@ -351,16 +351,9 @@ class Connection:
         return None
 
     def _load_summary(self) -> None:
-        summary = self.read_summary()
-        if summary is None:
-            self._set_hash, self._rows, self._log_end, self._log_rows = 0, 0, EMPTY_LOG, 0
-        else:
-            self._set_hash = int.from_bytes(summary.set_hash, "big")
-            self._rows, self._log_end, self._log_rows = (
-                summary.rows,
-                summary.log_end,
-                summary.log_rows,
-            )
+        summary = self.read_summary() or IntegritySummary(bytes(ROW_HASH_BYTES), 0, EMPTY_LOG, 0)
+        self._set_hash = int.from_bytes(summary.set_hash, "big")
+        self._rows, self._log_end, self._log_rows = summary.rows, summary.log_end, summary.log_rows
         self._is_summary_loaded = True
 
     # Checked lookups

@@ -7,9 +7,10 @@ connections.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -179,20 +180,17 @@ class Database(StateTables):
     def build_row_index(self) -> RowIndex:
         """Return the index of the stored rows, which `check_rows` must have verified."""
         index = RowIndex()
-        for table in ("meta", "keys", "vals", "tokens", "policies", "remembered"):
-            rows = self.db.execute(f"SELECT {HEADER_SQL} FROM {table}")  # noqa: S608 - constants
-            while page := rows.fetchmany(_INDEX_PAGE_ROWS):
-                for (header,) in page:
-                    index.add_row(header)
-                index.commit()
-        for table, column, add in (
+        tables = ("meta", "keys", "vals", "tokens", "policies", "remembered")
+        sources: list[tuple[str, str, Callable[[Any], object]]] = [
+            *((table, HEADER_SQL, index.add_row) for table in tables),
             ("keys", "key", index.add_key),
             ("remembered", "name", index.add_response),
-        ):
+        ]
+        for table, column, add in sources:
             rows = self.db.execute(f"SELECT {column} FROM {table}")  # noqa: S608 - constants
             while page := rows.fetchmany(_INDEX_PAGE_ROWS):
-                for (name,) in page:
-                    add(name)
+                for (value,) in page:
+                    add(value)
                 index.commit()
         return index
 
@@ -248,14 +246,11 @@ class Database(StateTables):
         (total,) = self.db.execute(
             "SELECT (SELECT count(*) FROM keys) + (SELECT count(*) FROM vals)"
         ).fetchone()
-        rows = progress.track("Checking every row", self.snapshot_rows(), total)
-        while True:
-            try:
-                if next(rows, None) is None:
-                    break
-            except (CorruptDataError, msgspec.MsgspecError) as e:
-                yield f"a stored row: {e}"
-                break
+        try:
+            for _ in progress.track("Checking every row", self.snapshot_rows(), total):
+                pass  # Reading a row decrypts and verifies it.
+        except (CorruptDataError, msgspec.MsgspecError) as e:
+            yield f"a stored row: {e}"
         for (problem,) in self.db.execute("PRAGMA integrity_check"):
             if problem != "ok":
                 yield f"SQLite: {problem}"
@@ -280,9 +275,7 @@ class Database(StateTables):
             plaintext = self.keyring.decrypt(value_aad(key, version), ciphertext)
             yield encode(SnapshotRow("vals", key, version, plaintext))
         for table in ("tokens", "policies"):
-            rows = self.db.execute(f"SELECT name, sealed FROM {table} ORDER BY name")  # noqa: S608 - constant
-            for name, ciphertext in rows:
-                plaintext = self.keyring.decrypt(named_row_aad(table, name), ciphertext)
+            for name, plaintext in self._read_named(table):
                 yield encode(SnapshotRow(table, name, 0, plaintext))
         rows = self.db.execute("SELECT name, expires_ms, sealed FROM remembered ORDER BY name")
         for name, expires_ms, ciphertext in rows:

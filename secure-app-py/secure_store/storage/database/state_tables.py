@@ -6,7 +6,7 @@ position. The replication log may contain later records. `connection.py` defines
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -209,10 +209,9 @@ class StateTables(Connection):
 
     def load_tokens(self) -> TokenSet:
         """Load all tokens, oldest first, because that is the order in which they make room."""
-        stored = []
-        for name, ciphertext in self.db.execute("SELECT name, sealed FROM tokens ORDER BY name"):
-            plaintext = self.keyring.decrypt(named_row_aad("tokens", name), ciphertext)
-            stored.append(msgspec.msgpack.decode(plaintext, type=PutToken))
+        stored = [
+            msgspec.msgpack.decode(row, type=PutToken) for _, row in self._read_named("tokens")
+        ]
         tokens = TokenSet()
         for token in sorted(stored, key=lambda token: token.created_ms):
             tokens.apply(token)
@@ -220,11 +219,14 @@ class StateTables(Connection):
 
     def load_policies(self) -> list[PutPolicy]:
         """Load all policies that were set through the API."""
-        policies = []
-        for name, ciphertext in self.db.execute("SELECT name, sealed FROM policies ORDER BY name"):
-            plaintext = self.keyring.decrypt(named_row_aad("policies", name), ciphertext)
-            policies.append(msgspec.msgpack.decode(plaintext, type=PutPolicy))
-        return policies
+        return [
+            msgspec.msgpack.decode(row, type=PutPolicy) for _, row in self._read_named("policies")
+        ]
+
+    def _read_named(self, table: str) -> Iterator[tuple[str, bytes]]:
+        """Yield the name and plaintext of each row of `tokens` or `policies`, sorted by name."""
+        for name, ciphertext in self.db.execute(f"SELECT name, sealed FROM {table} ORDER BY name"):  # noqa: S608 - constant
+            yield name, self.keyring.decrypt(named_row_aad(table, name), ciphertext)
 
     # Applying records
 

@@ -228,7 +228,7 @@ class Writer:
     def start_job(
         self,
         job: Callable[[Database], bool],
-        on_done: Callable[[], None] | None = None,
+        on_done: Callable[[], None],
         undo: Callable[[], None] = lambda: None,
     ) -> None:
         """Run a job on the writer thread between commits, replacing any running job.

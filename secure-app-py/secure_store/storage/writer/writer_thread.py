@@ -31,7 +31,7 @@ class Job(NamedTuple):
     """A background job. See `Writer.start_job`."""
 
     step: Callable[[Database], bool]
-    on_done: Callable[[], None] | None
+    on_done: Callable[[], None]
     undo: Callable[[], None]
 
 
@@ -242,13 +242,12 @@ class WriterThread:
         except (sqlite3.Error, OSError):
             job.undo()
             raise
-        on_done = None
         with self._condition:
             self._job_at_s = time.monotonic() + JOB_PAUSE_S
-            if is_finished and self.job is job:
-                on_done, self.job = job.on_done, None
-        if on_done is not None:
-            on_done()
+            if not is_finished or self.job is not job:
+                return
+            self.job = None
+        job.on_done()
 
     def _retry_until_space(self, work: Callable[[], None], *, is_long: bool = False) -> None:
         """Run `work`, retrying while the disk is full. Raise `OSError` if the node stops first.
