@@ -165,11 +165,6 @@ class DiskMonitor:
             return "Audit log unavailable"
         return "Stored data is damaged" if self.damage or self._lost_at_ms is not None else ""
 
-    @property
-    def is_slow(self) -> bool:
-        """Whether a sync has recently taken at least `STALL_MS`."""
-        return self._report.is_slow
-
     def rejects_links(self) -> bool:
         """Return whether this is a replica whose disk is too slow to accept a new link.
 
@@ -180,7 +175,7 @@ class DiskMonitor:
         # In `strict` mode, a slow replica is better than none.
         is_optional = desired.role is Role.REPLICA and desired.mode is Mode.AVAILABLE
         is_outlier = self._latency.peak_ms > OUTLIER_FACTOR * self._engine.links.peer_sync_delay_ms
-        return self.is_slow and is_optional and is_outlier
+        return self._report.is_slow and is_optional and is_outlier
 
     # Damage
 
@@ -258,14 +253,14 @@ class DiskMonitor:
             )
         if self.damage:
             return f"store.db is damaged. {self._describe_remedy()}."
-        if self.is_slow:
+        if self._report.is_slow:
             return "The disk is slow or hung: a sync takes over 1 s."
         return "The disk is full." if self._writes.is_disk_full() else None
 
     def gauges(self) -> dict[str, int]:
         """Return the metrics of the disk."""
         return {
-            "disk_slow": int(self.is_slow),
+            "disk_slow": int(self._report.is_slow),
             "disk_full": int(self._writes.is_disk_full()),
             "disk_damaged": int(bool(self.damage) or self._engine.state.desired.repair is not None),
             "disk_scans": self._scans.pass_count,

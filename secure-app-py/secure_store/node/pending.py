@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections import deque
 from typing import NamedTuple
@@ -37,32 +38,28 @@ class PendingRequests:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._last_request = 0
+        self._request_numbers = itertools.count(1)
         self._writes: dict[int, _InFlightWrite] = {}
         self._promotions: dict[int, asyncio.Future[PromotionResult]] = {}
         self._shutdowns: dict[int, asyncio.Future[None]] = {}
         self._barriers: deque[_Barrier] = deque()
 
-    def _next_request(self) -> int:
-        self._last_request += 1
-        return self._last_request
-
     def add_write(self, write: plan.Write) -> tuple[int, asyncio.Future[plan.WriteResult]]:
         """Register a write, and return its request number and future."""
-        request = self._next_request()
+        request = next(self._request_numbers)
         future: asyncio.Future[plan.WriteResult] = self._loop.create_future()
         self._writes[request] = _InFlightWrite(write, future)
         return request, future
 
     def add_promotion(self) -> tuple[int, asyncio.Future[PromotionResult]]:
         """Register a promotion, and return its request number and future."""
-        request = self._next_request()
+        request = next(self._request_numbers)
         future = self._promotions[request] = self._loop.create_future()
         return request, future
 
     def add_shutdown(self) -> tuple[int, asyncio.Future[None]]:
         """Register a shutdown, and return its request number and future."""
-        request = self._next_request()
+        request = next(self._request_numbers)
         future = self._shutdowns[request] = self._loop.create_future()
         return request, future
 

@@ -7,8 +7,8 @@ must present a pinned certificate before it receives the token.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 
 import aiohttp
 
@@ -53,11 +53,10 @@ class PeerProxy:
                 pass  # This node's own status already reports the unreachable peer.
             await asyncio.sleep(RECONNECT_DELAY_S)
 
-    @asynccontextmanager
-    async def _request(
+    def _request(
         self, target: str, authorization: str, total_s: float | None, idle_s: float
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        async with self._session.get().get(
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        return self._session.get().get(
             self._url() + target,
             ssl=self._tls.anonymous,
             allow_redirects=False,
@@ -65,8 +64,7 @@ class PeerProxy:
             timeout=aiohttp.ClientTimeout(
                 total=total_s, connect=RESPONSE_TIMEOUT_S, sock_read=idle_s
             ),
-        ) as response:
-            yield response
+        )
 
     async def stop(self) -> None:
         """Close the HTTP session."""

@@ -388,11 +388,9 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
 def certificate_problems(path: Path) -> list[str]:
     """Return warnings about a certificate file, such as an imminent expiry."""
     try:
-        certificate = _read_leaf(path)
-    except OSError as e:
-        return [f"certificate {path}: {e.strerror}"]
-    except ValueError:
-        return [f"certificate {path}: not a PEM certificate"]
+        certificate = _read_certificates(path)[0]
+    except ConfigError as e:
+        return [str(e)]
     problems = [validity_problem(path), *_key_usage_problems(certificate)]
     remaining = certificate.not_valid_after_utc - _now()
     if remaining.total_seconds() > 0 and remaining.days < 14:
