@@ -6,11 +6,17 @@ import re
 import shutil
 import sys
 import threading
+from contextlib import chdir
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest import mock
 
 import pytest
 
 from scripts.tests.student_terminal import FRESH_START, Terminal
+from secure_store.config import parse
+from secure_store.core.access.token_quotas import describe_remedy
+from secure_store.vendor.nodekit.config.errors import ConfigError
+from secure_store.vendor.nodekit.system import remedies
 
 pytestmark = [
     pytest.mark.cluster,
@@ -384,6 +390,27 @@ def overridden_policies_file(terminal):
     terminal.run(terminal.argv("policy", "put", "reader", "rules.json", *connection))
     terminal.follow(wait_for_log(terminal, 0, "policy delete"), "policy delete")
     terminal.wait(lambda: not terminal.message(0))
+
+
+@mistake("secure")
+def rare_faults_with_real_tokens(terminal):
+    """Build the messages with the node's own functions, because the faults are slow to cause."""
+    terminal.size = 1
+    token = terminal.run(terminal.argv("token", "bootstrap", "tokens.json", "--role", "admin"))
+    terminal.env["SECURE_STORE_TOKEN"] = token.split()[0]
+    terminal.start(tokens_file="tokens.json")
+    terminal.wait_until_ready()
+    url = f"--url={terminal.addresses[0]}"
+    terminal.run(terminal.argv("approle", "put", "ci", "--role=user", url))
+    with chdir(terminal.directory), mock.patch.object(remedies, "launcher", terminal.argv()):
+        config = parse(terminal.nodes[0].argv[2:], {})
+        for owner in (None, "approle:ci"):
+            terminal.follow(describe_remedy(owner, config.online_command), "token")
+        terminal.follow(config.doctor_command(), "doctor")
+        terminal.follow(config.offline_command("audit", "verify"), "audit")
+        with pytest.raises(ConfigError) as refusal:
+            parse(["--id=other", "--addr=0.0.0.0:8000", "--tokens_file=tokens.json"], {})
+        terminal.follow(str(refusal.value), "key make")
 
 
 @pytest.mark.parametrize(("service", "scenario"), CASES)

@@ -30,6 +30,10 @@ def test_generated_mistakes_can_be_undone(tmp_path: Path, seed: int) -> None:
     run_seed(StoreAdapter, seed, tmp_path)
 
 
+def test_recovery_is_checked_after_a_wrongly_assumed_bootstrap(tmp_path: Path) -> None:
+    run_seed(StoreAdapter, 240, tmp_path)
+
+
 def take_snapshot(host: Host) -> Path:
     snapshot = shutil.copytree(host.directory, f"{host.directory}-snapshot")
     keep_origin(host.directory, Path(snapshot))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.lifecycle.proof import read_facts
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.audit.audit_files import segments
+from secure_store.storage.data_dir import stored_identity
 from secure_store.storage.integrity import commit_marker, repair
 from secure_store.storage.integrity.inspection import inspect_data
 from secure_store.storage.keyring import Keyring
@@ -34,6 +35,7 @@ from secure_store.vendor.nodekit.lifecycle.gate import wait_until_usable, waitin
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.lifecycle.record import read_record
 from secure_store.vendor.nodekit.system import process
+from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError
 
 # How long a start waits for the first response of the peer, and for that of the witness. A node
 # that may bootstrap waits longer, so that a peer which starts at the same time responds to it.
@@ -50,6 +52,8 @@ def check_files(config: Config) -> None:
     has_had_data = commit_marker.read_marker(config.data_dir) or (record and record.history.runs)
     has_audit_log = segments(config.data_dir / "audit" / "audit.log")
     if (database_path.exists() or has_had_data or has_audit_log) and not keyring_path.exists():
+        with suppress(DamagedIdentityError):  # The missing keyring is the more serious problem.
+            stored_identity(config.data_dir)  # This raises for another service's directory.
         raise DirectoryError(
             f"keyring missing: restore {keyring_path}, which contains the keys for "
             f"{database_path}, or see secure-app-py/docs/operating.md"
