@@ -10,6 +10,8 @@ The checker makes no exceptions other than these limits:
    knows about a write once it has been ready for `NOTICE_S` after that write.
 4. A substitute directory that was repaired is the member's real data, so the original is outdated.
    If too many originals return together, the operator may have to return to the substitutes.
+   A witness may have missed the repair, so an original that is ready beside only the witness can
+   still turn out to be outdated.
 5. If as many directories are impaired as a write has copies, the nodes may wait for the operator.
    If files were destroyed, the write may be lost, but only after that was accepted or reported.
 """
@@ -188,7 +190,8 @@ class GroundTruth:
         values = set().union(*self._owed_values)
         for node in self.select(ready, Content.OWN, Content.EMPTY, Content.UNPREPARED):
             facts = self.mounted[node]
-            facts.content, facts.is_superseded, facts.was_ready = Content.OWN, False, True
+            facts.content, facts.was_ready = Content.OWN, True
+            facts.is_superseded &= ready - {node} == {self._adapter.layout.witness}  # Limit 4.
             facts.has_lost_record = False
             facts.values, self._owed_values[node] = set(values), set(values)
             facts.harms -= {Harm.COMPRESS, Harm.DELETE}  # Corruption can stay unnoticed for long.

@@ -34,6 +34,10 @@ def test_recovery_is_checked_after_a_wrongly_assumed_bootstrap(tmp_path: Path) -
     run_seed(StoreAdapter, 240, tmp_path)
 
 
+def test_operator_resolves_a_repair_that_the_witness_has_missed(tmp_path: Path) -> None:
+    run_seed(StoreAdapter, 287, tmp_path)
+
+
 def take_snapshot(host: Host) -> Path:
     snapshot = shutil.copytree(host.directory, f"{host.directory}-snapshot")
     keep_origin(host.directory, Path(snapshot))
