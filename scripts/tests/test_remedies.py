@@ -98,6 +98,12 @@ def wrong_directory(terminal):
 
 
 @mistake()
+def mistyped_subcommand(terminal):
+    assert "main.py --help" in terminal.run(terminal.argv("docter"), exit_code=2)
+    assert "doctor" in terminal.run(terminal.argv("--help")).splitlines()[-1]
+
+
+@mistake()
 def forgotten_node(terminal):
     terminal.size = 1
     terminal.start()
@@ -211,6 +217,7 @@ def longer_list_is_undone(terminal):
 @mistake("queue")
 def accept_lost_majority(terminal):
     lose_majority(terminal)
+    assert FRESH_START in terminal.wait_for(2, "lack their data")
     message = terminal.wait_for(0, "--accept_data_loss")
     terminal.stop(0)
     terminal.follow(message, "doctor")
@@ -319,6 +326,14 @@ def promote_the_replica(terminal):
     lose_majority(terminal)
     terminal.follow(terminal.wait_for(0, "promote"), "promote")
     terminal.wait_until_ready()
+
+
+@mistake("secure")
+def primary_stays_down(terminal):
+    terminal.use_cluster()
+    terminal.start(1)
+    terminal.follow(terminal.wait_for(1, "promote"), "promote")
+    write_secret(terminal, 1)
 
 
 @mistake("secure")

@@ -107,7 +107,7 @@ def damage_entry(machine: Machine, lock_name: str) -> None:
 @simulated()
 async def test_restored_snapshot_is_repaired(service, pause_s):
     ledger, (restored, other) = Ledger(service), followers(service)
-    service.cluster.expected_error = "The store was moved"
+    service.cluster.expected_error = "its peers"
     copy = shutil.copytree(restored.directory, service.cluster.root / "copy")
     await ledger.acquire(5)
     await asyncio.sleep(pause_s)
@@ -121,7 +121,7 @@ async def test_restored_snapshot_is_repaired(service, pause_s):
 @simulated()
 async def test_snapshot_stays_outdated_after_the_leader_has_stepped_down(service):
     ledger, (restored, other) = Ledger(service), followers(service)
-    service.cluster.expected_error = "The store was moved"
+    service.cluster.expected_error = "its peers"
     other.kill()
     copy = shutil.copytree(restored.directory, service.cluster.root / "copy")
     await ledger.acquire(5)

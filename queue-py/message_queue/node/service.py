@@ -298,6 +298,19 @@ class NodeService:
         prefix = "; a new cluster waits for" if self._is_new_cluster() else "; no link to"
         return (
             f"{leaderless} of {PARTITIONS} partitions have no owner{self._describe_absent(prefix)}"
+            f"{self._describe_lost_data()}"
+        )
+
+    def _describe_lost_data(self) -> str:
+        """Return sentences about the running members that have lost their data, or ""."""
+        lifecycle = self._node.lifecycle
+        names = ", ".join(
+            peer.member
+            for peer in lifecycle.running_peers()
+            if peer.member in lifecycle.record.sightings and not peer.condition.is_current
+        )
+        return names and (
+            f". Follow the advice of the nodes that lack their data: {names}{lifecycle.fresh_start}"
         )
 
     def _describe_absent(self, prefix: str) -> str:

@@ -51,7 +51,7 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
         case Role.REPLICA if state.visible_seq == 0:
             return "no data has been received from the primary yet"
         case Role.REPLICA if state.is_catching_up():
-            return Availability.CATCHING_UP.value
+            return (Availability.CATCHING_UP if state.session else Availability.WAITING).value
         case Role.UNJOINED if (
             state.wants_replica and state.uses_witness and not state.failover.verdict
         ):
@@ -73,7 +73,8 @@ def readiness_warnings(
             return ["This replica stays disconnected from the primary until its own disk recovers."]
         return [
             f"This replica cannot reach the primary {state.desired.peer_id}, so writes fail and "
-            "reads may be stale. Start the primary, or promote this node if the primary is lost."
+            "reads may be stale. Start the primary, or promote this node if the primary is lost: "
+            f"run {config.online_command('promote', '--force')}."
         ]
     if state.degraded and not rejection_reason(state, now_ms):
         return ["The replica is not in step, so new writes are stored on one disk only."]

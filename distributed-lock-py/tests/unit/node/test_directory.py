@@ -5,9 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from unittest import mock
 
+import msgspec
+import pytest
+
 from lock_manager.config import parse
+from lock_manager.core.log_report import LogReport
 from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
-from lock_manager.vendor.nodekit.lifecycle.facts import Condition, State
+from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Report, State
 
 
 async def test_leader_of_a_closed_store_does_not_justify_a_repair(tmp_path: Path) -> None:
@@ -22,3 +26,17 @@ async def test_leader_of_a_closed_store_does_not_justify_a_repair(tmp_path: Path
     lifecycle = directory.lifecycle
     lifecycle.load(directory.inspect())
     assert (lifecycle.condition, lifecycle.state) == (Condition.DAMAGED, State.WAITING)
+
+
+@pytest.mark.parametrize("flags", [["--join=127.0.0.1:8000"], []])
+def test_stale_report_does_not_outdate_the_log_of_a_joining_node(
+    tmp_path: Path, flags: list[str]
+) -> None:
+    directory = ClosedDirectory(
+        parse(["--id=new", "--addr=127.0.0.1:8003", f"--data_dir={tmp_path}", *flags], {})
+    )
+    directory.lifecycle.load(directory.inspect())
+    detail = msgspec.msgpack.encode(LogReport(term=6, stores={"new": ""}))
+    leader = Report(member="node1", cluster_id="c", condition=Condition.INTACT, detail=detail)
+    # Without --join, the node could have formed a cluster of its own since the inspection.
+    assert (directory.find_rollback(leader, term=7) is None) == bool(flags)

@@ -473,6 +473,7 @@ def complete_entry(entry: MessageEntry, raw: bytes) -> None:
 
 def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> MessageEntry:
     """Build the entry for a stored message."""
+    values = pass_through_values(meta)
     return MessageEntry(
         lsn,
         meta.queue,
@@ -480,7 +481,8 @@ def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int
         body_bytes,
         meta.enqueued_ms,
         meta.wall_ms,
-        pass_through_of(meta),
+        # This inlines `pass_through_of`, because a failover builds an entry for each message.
+        NO_PASS_THROUGH if values == NO_VALUES else PassThrough(*values),
         meta.group,
         meta.priority and min(max(meta.priority, 0), 9),
         meta.ready_at_ms,

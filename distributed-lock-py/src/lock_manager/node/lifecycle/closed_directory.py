@@ -200,11 +200,14 @@ class ClosedDirectory(DirectoryFacts):
         """Describe why a leader cannot use this store. `term` defaults to the inspected one."""
         record, report = self.lifecycle.record, _decode_report(peer.detail)
         store_id = record.history.directory_id
+        # A joining node that started empty has received its whole log since it was added. A
+        # leader's report from before the first link does not list the node's store yet.
+        has_joined = bool(self.config.join) and self._stored.inspection.condition is Condition.EMPTY
         rollback = report.find_rollback(
             record.member,
             store_id,
             self._stored.term if term is None else term,
-            is_of_this_cluster=peer.cluster_id == record.cluster_id,
+            is_of_this_cluster=has_joined or peer.cluster_id == record.cluster_id,
         )
         if rollback is Rollback.LACKS_ENTRIES or store_id == self._rolled_back_store_id:
             self._rolled_back_store_id, rollback = store_id, Rollback.LACKS_ENTRIES

@@ -155,7 +155,7 @@ class OpenDirectory(OpenDirectoryFacts):
 
     def repair_status(self) -> Enum:
         """Report copying only while a link to the leader is open."""
-        if self._repair.is_copying:
+        if self._repair.is_copying and self._lifecycle.condition is not Condition.OUTDATED:
             return Reason.COPYING
         return self._find_rejection()[0] or Reason.AWAITING_COPY
 
