@@ -100,7 +100,7 @@ def wrong_directory(terminal):
 @mistake()
 def mistyped_subcommand(terminal):
     assert "main.py --help" in terminal.run(terminal.argv("docter"), exit_code=2)
-    assert "doctor" in terminal.run(terminal.argv("--help")).splitlines()[-1]
+    assert "\n  doctor " in terminal.run(terminal.argv("--help"))
 
 
 @mistake()
@@ -269,6 +269,17 @@ def accept_emptied_directories(terminal):
 
 
 @mistake("cache")
+def keep_the_intact_member(terminal):
+    lose_majority(terminal)
+    messages = [terminal.wait_for(node, "only this node's keys") for node in (0, 1)]
+    terminal.stop(0, 1)
+    for message in messages:
+        terminal.follow(message, "--accept_data_loss")
+    terminal.start(0, 1)
+    terminal.wait_until_ready()
+
+
+@mistake("cache")
 def salvage_external_database(terminal):
     terminal.size = 1
     store = "sqlite:my values.db"
@@ -417,6 +428,8 @@ def rare_faults_with_real_tokens(terminal):
     terminal.wait_until_ready()
     url = f"--url={terminal.addresses[0]}"
     terminal.run(terminal.argv("approle", "put", "ci", "--role=user", url))
+    terminal.run(terminal.argv("approle", "secret-id", "ci", "--out=ci.secret", url))
+    terminal.run(terminal.argv("login", "--secret_id_file=ci.secret", "--out=ci.token", url))
     with chdir(terminal.directory), mock.patch.object(remedies, "launcher", terminal.argv()):
         config = parse(terminal.nodes[0].argv[2:], {})
         for owner in (None, "approle:ci"):

@@ -407,7 +407,7 @@ def report_startup(node: StoreNode, recovered_entries: int) -> None:
             "%s. If that node is lost, run %s",
             config.data_dir,
             node.routing.peer_id,
-            config.online_command("promote", "--force") + config.fresh_start,
+            config.online_command("promote", "--force"),
         )
     if status.lacks_replica_flag(node.engine.state, config):
         log.warning("%s", status.MISSING_REPLICA_FLAG)

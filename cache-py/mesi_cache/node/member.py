@@ -159,7 +159,8 @@ class Member:
                     lifecycle.renew(await asyncio.to_thread(resources.discard_data))
                 memory = await asyncio.to_thread(resources.open_memory)
 
-        # 3. Let the wall clock reach the new epoch, so that a start without this disk exceeds it.
+        # 3. Wait until the wall clock reaches the new epoch. If the disk is lost, the next start
+        # takes its epoch from the clock, and that epoch must be higher.
         if len(memory.members_file.members.names) > 1:
             await memory.epoch_file.wait_for_clock()
 

@@ -29,7 +29,9 @@ def availability(state: PairState, now_ms: int) -> Availability:
             return Availability.CATCHING_UP  # The promotion will make the whole log visible.
         return Availability.SERVING if holds_lease(state, now_ms) else Availability.NO_LEASE
     if role is Role.REPLICA:
-        return Availability.CATCHING_UP if state.is_catching_up() else Availability.SERVING
+        if not state.is_catching_up():
+            return Availability.SERVING
+        return Availability.CATCHING_UP if state.session else Availability.WAITING
     return Availability.EMPTY if state.can_bootstrap else Availability.WAITING
 
 

@@ -35,6 +35,7 @@ from mesi_cache.node.lifecycle.repair import Repair
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.lifecycle.start_records import StartRecords
 from mesi_cache.storage.directory.members_file import is_initial_member
+from mesi_cache.storage.integrity.damage import salvage_command
 from mesi_cache.storage.log.commit_log import wait_and_clear
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.peers import PeerHello, Peers, Rejection
@@ -134,7 +135,17 @@ class DirectoryGuard(OpenDirectoryFacts):
 
     def explain(self, reason: Enum) -> str:
         """Return the message for a member of `Wait`."""
-        return Wait(reason).describe(self._resources.config, *self._peers.urls_with_other_list[:1])
+        config, names = self._resources.config, self._machine.membership.members.names
+        text = Wait(reason).describe(config, *self._peers.urls_with_other_list[:1])
+        # A member that had joined has lost its name too, so accepting its loss would not help.
+        if (
+            reason is Wait.SEVERAL_EMPTIED
+            and self._must_wait
+            and all(map(is_initial_member, names))
+        ):
+            command = salvage_command(config.data_dir, config.store)
+            text += f". To give up only this node's keys, stop it and run {command}"
+        return text
 
     def classify_mismatch(self) -> Wait:
         """Return the reason to show if a peer has another member list."""

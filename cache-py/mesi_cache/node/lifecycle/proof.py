@@ -30,8 +30,7 @@ class Wait(Enum):
         "Several members lack their data, so all nodes wait. Check --data_dir, put the original "
         "files back, and start the other members{new_cluster}"
     )
-    # Unlike nodekit's reason of this name, the remedy needs an empty directory. The node has
-    # already stored its own `--peers`, and would therefore ignore `--join`.
+    # The node has already stored its own `--peers`, so `--join` needs an empty directory.
     NOT_A_MEMBER = (
         "The running cluster does not list {config.node_id}, and its stored member list applies "
         "instead of --peers. To add this node, stop it, move {config.data_dir} away, and start it "

@@ -354,7 +354,12 @@ class Store:
 
     def _on_rewritten(self, damaged_directory: Path | None) -> None:
         self.is_rewriting = False
-        log.warning("the store is repaired, and the damaged files are in %s", damaged_directory)
+        outcome = (
+            f"the damaged files are in {damaged_directory}"
+            if damaged_directory
+            else "its deleted files are back. To discard the data, stop all nodes first"
+        )
+        log.warning("the store is repaired, and %s", outcome)
         # Halt only after the rewrite, because the node's memory may have been the last intact copy.
         if self.damage_count > MAX_REWRITES:
             self._fail(CorruptStoreError("the disk keeps damaging the store"))

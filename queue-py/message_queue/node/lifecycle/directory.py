@@ -38,7 +38,7 @@ class Obstacle(Enum):
     )
     PEERS_MISSING = "A repair needs the nodes at {peers} to run with intact data. " + _RESTORE
     ONLY_COPY = "No other node has a copy. " + _RESTORE
-    # The start has bound the directory to the wrong flags, so these two remedies delete it.
+    # The new directory has already stored the wrong flags, so the next two remedies delete it.
     NOT_A_MEMBER = (
         "The running cluster does not list {config.node_id}, and its stored member list applies "
         "instead of --peers. To add this node, stop it, delete {config.data_dir}, and start it "

@@ -38,8 +38,8 @@ class Wait(Enum):
     REMOVED = REMOVED_REMEDY
     NO_MAJORITY = (
         "The node is waiting for the leader of an intact majority. Start the other nodes, or put "
-        "its latest files back and restart it. If a majority has lost its data, follow the advice "
-        "of an intact node. If there is none, stop this node and run {doctor}"
+        "this node's latest files back and restart it. If a majority has lost its data, follow the "
+        "advice of an intact node. If there is none, stop this node and run {doctor}"
     )
     NO_PEERS = "{remedy_without_peers}"
     # The remaining reasons come from a peer's rejection, so they occur only with an open store.

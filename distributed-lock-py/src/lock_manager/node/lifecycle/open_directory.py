@@ -160,7 +160,7 @@ class OpenDirectory(OpenDirectoryFacts):
         return self._find_rejection()[0] or Reason.AWAITING_COPY
 
     def explain(self, reason: Enum) -> str:
-        """Fill in the template of a `Wait`. No majority helps a node that is not a member."""
+        """Fill in the template of a `Wait`. `NOT_A_MEMBER` overrides `NO_MAJORITY`."""
         cause, address, rejection = self._find_rejection()
         if reason is Wait.NO_MAJORITY and cause is Wait.NOT_A_MEMBER:
             reason = cause
