@@ -74,7 +74,8 @@ async def test_single_node_without_identity_refuses_and_keeps_its_locks(tmp_path
         assert await cluster.nodes[0].wait() == 2
         (message,) = log.read_bytes()[log_size:].decode().strip().splitlines()
         assert "'identity.json' is missing" in message
-        identity.write_text(message.partition("a file that contains ")[2], "utf-8")
+        content = message.partition("a file that contains ")[2].partition(". To discard")[0]
+        identity.write_text(content, "utf-8")
         cluster.start(0)
         await cluster.ready(0)
         assert (await cluster.request(0, "/locks/kept")).json["holders"]

@@ -53,7 +53,7 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
         case Role.REPLICA if state.visible_seq == 0:
             return "no data has been received from the primary yet"
         case Role.REPLICA if state.is_catching_up():
-            return (Availability.CATCHING_UP if state.session else Availability.WAITING).value
+            return Availability.CATCHING_UP.value if state.session else Availability.WAITING.value
         case Role.UNJOINED if (
             state.wants_replica and state.uses_witness and not state.failover.verdict
         ):

@@ -324,6 +324,8 @@ class ServerWorkload:
     async def run(self, seconds: float) -> Coverage:
         cluster = self.cluster
         cluster.expected_errors += ["Disk failing", "Disk stalled", "Disk full", "damaged records"]
+        # The ring can change during the fault "full_disk". The node then relies on its peers' ring.
+        cluster.expected_errors.append("of the ring: No space left on device")
         for queue in (*QUEUES, BACKLOG_QUEUE, RESTORED_QUEUE):
             settings = {"max_deliveries": None, "visibility_ms": VISIBILITY_MS}
             await cluster.call("PUT", f"/queues/{queue}", settings)
