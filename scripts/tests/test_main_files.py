@@ -14,10 +14,10 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 # The directory of each main.py, and the package and module that it imports.
 ENTRY_POINTS = (
-    ("distributed-lock-py/src", "lock_manager", "server"),
-    ("queue-py", "message_queue", "server"),
-    ("cache-py", "mesi_cache", "server"),
-    ("secure-app-py", "secure_store", "cli"),
+    ("distributed-lock-py/src", "lock_manager", "vendor"),
+    ("queue-py", "message_queue", "vendor"),
+    ("cache-py", "mesi_cache", "vendor"),
+    ("secure-app-py", "secure_store", "vendor"),
 )
 
 
