@@ -49,3 +49,7 @@ def test_released_import_paths_work(package):
 )
 def test_package_has_the_names_of_the_module_that_it_replaced(package, name):
     assert getattr(import_module(package), name).__name__ == name
+
+
+def test_former_name_leads_to_the_module_itself():
+    assert import_module("secure_store.core.kv") is import_module("secure_store.core.keyspace.kv")
