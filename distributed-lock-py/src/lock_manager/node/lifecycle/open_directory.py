@@ -146,7 +146,7 @@ class OpenDirectory(OpenDirectoryFacts):
         return self._directory.find_rollback(peer, self._core.term)
 
     def find_missing_proof(self, peers: Sequence[Report]) -> Wait | None:
-        """Also accept a leader that this node follows, whose report may not have arrived yet."""
+        """Require a leader as proof. A leader that this node follows needs no report."""
         if self._lifecycle.condition is Condition.INCOMPLETE and self._is_removed:
             return Wait.REMOVED
         if self._has_leader or self._directory.has_proof(peers):
