@@ -47,12 +47,12 @@ class Event(StrEnum):
     ERASED = "erased"  # The home has logged the owner's delete.
     COMMIT = "commit"  # The home has logged the owner's write.
     REFUSED = "refused"  # The home rejected an OwnerWrite.
-    INV = "inv"
+    INV = "inv"  # The home revokes a shared copy.
     FETCH_KEEP = "fetch_keep"  # A Fetch that lets the owner keep a shared copy.
     FETCH_DROP = "fetch_drop"  # A Fetch that makes the owner drop its copy.
-    DATA_S = "data_s"
-    DATA_E = "data_e"
-    DATA_M = "data_m"
+    DATA_S = "data_s"  # The home grants a shared copy.
+    DATA_E = "data_e"  # The home grants the only copy to a reader.
+    DATA_M = "data_m"  # The home has logged the write, and grants the only copy.
     DATA_DEAD = "data_dead"  # The grant is already invalidated or expired.
     DATA_NONE = "data_none"  # No copy was granted: absent key, or a write without effect.
     PUT_ACK = "put_ack"
@@ -65,16 +65,16 @@ class Event(StrEnum):
 class Action(StrEnum):
     """A side effect of a transition. `Requester` implements each one."""
 
-    SEND_GETS = "send_gets"
-    SEND_GETM = "send_getm"
-    SEND_PUT = "send_put"
+    SEND_GETS = "send_gets"  # Start a request for a copy to read.
+    SEND_GETM = "send_getm"  # Start a request for a write.
+    SEND_PUT = "send_put"  # Report an eviction to the home.
     RESEND = "resend"
     MARK_DEAD = "mark_dead"  # Record the sequence number, which makes older grants dead.
     DROP = "drop"  # Drop the copy, free its slot and resubmit pending writes.
-    ACK_INV = "ack_inv"
+    ACK_INV = "ack_inv"  # Acknowledge an Inv.
     ACK_GONE = "ack_gone"  # Acknowledge a Fetch without keeping a copy.
     ACK_KEPT = "ack_kept"  # Acknowledge a Fetch and keep a shared copy.
-    INSTALL = "install"
+    INSTALL = "install"  # Store the granted copy. It needs the request, so it precedes FINISH.
     SERVE_ONCE = "serve_once"  # Serve a dead grant to readers that predate the invalidation.
     SERVE_NONE = "serve_none"  # Report a missing key to readers that predate the request.
     FINISH = "finish"  # Clear the line's request.
@@ -84,6 +84,7 @@ class Action(StrEnum):
 S, E, A = State, Event, Action  # Abbreviations that keep each row on one line.
 Row = tuple[State, tuple[Action, ...]]  # The next state, and the actions to run.
 
+# The rows that IS_D and IS_D_I share.
 _WAITING_FOR_READ: dict[Event, Row] = {
     E.INV: (S.IS_D_I, (A.MARK_DEAD, A.ACK_INV)),
     E.FETCH_KEEP: (S.IS_D_I, (A.MARK_DEAD, A.ACK_GONE)),
@@ -94,6 +95,7 @@ _WAITING_FOR_READ: dict[Event, Row] = {
     E.DATA_NONE: (S.I, (A.SERVE_NONE, A.FINISH)),
     E.GIVE_UP: (S.I, (A.FINISH,)),
 }
+# The rows that E and M share.
 _OWNED: dict[Event, Row] = {
     E.COMMIT: (S.M, (A.WRITE,)),
     E.ERASED: (S.MI_A, (A.DROP, A.SEND_PUT)),
@@ -105,6 +107,7 @@ _OWNED: dict[Event, Row] = {
     E.TTL_REACHED: (S.I, (A.DROP,)),
     E.LOST: (S.I, (A.DROP,)),
 }
+# The rows of the four states after an eviction.
 _EVICTING: dict[Event, Row] = {
     E.INV: (S.II_A, (A.ACK_INV,)),
     E.FETCH_KEEP: (S.II_A, (A.ACK_GONE,)),

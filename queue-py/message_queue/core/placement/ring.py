@@ -42,7 +42,7 @@ class HashRing:
         version: Version of the membership that the ring was built from.
     """
 
-    __slots__ = ("_owners", "_points", "members", "preference", "version", "virtual_nodes")
+    __slots__ = ("_points", "members", "preference", "version", "virtual_nodes")
 
     def __init__(
         self, members: Sequence[int], virtual_nodes: int, replication_factor: int, version: int = 1
@@ -54,13 +54,7 @@ class HashRing:
         self.members = tuple(sorted(members))
         self.virtual_nodes = virtual_nodes
         self.version = version
-        points = sorted(
-            (stable_hash(f"node/{node}/{virtual_node}"), node)
-            for node in self.members
-            for virtual_node in range(virtual_nodes)
-        )
-        self._points = [point for point, _ in points]
-        self._owners = [node for _, node in points]
+        self._points = self._place_nodes()
         copies = min(replication_factor, len(self.members))
         self.preference: tuple[tuple[int, ...], ...] = tuple(
             self._walk(stable_hash(f"partition/{partition}"), copies)
@@ -68,12 +62,26 @@ class HashRing:
         )
         """The replicas of each partition, with the preferred leader first."""
 
+    def _place_nodes(self) -> list[tuple[int, int]]:
+        """Return a (point, node) pair for each virtual node of each member, sorted by point.
+
+        Virtual nodes are numbered from 0. Number 5 of node 2 is at `stable_hash("node/2/5")`.
+        """
+        return sorted(
+            (stable_hash(f"node/{node}/{virtual_node}"), node)
+            for node in self.members
+            for virtual_node in range(self.virtual_nodes)
+        )
+
     def _walk(self, point: int, copies: int) -> tuple[int, ...]:
-        """Return the first `copies` distinct nodes clockwise from a point."""
+        """Return the first `copies` distinct nodes clockwise from a point, in that order.
+
+        Clockwise means toward higher points, and from the highest one on to the lowest.
+        """
         replicas: list[int] = []
-        start = bisect_right(self._points, point)
-        for step in range(len(self._owners)):
-            node = self._owners[(start + step) % len(self._owners)]
+        start = bisect_right(self._points, point, key=lambda pair: pair[0])
+        for step in range(len(self._points)):
+            _, node = self._points[(start + step) % len(self._points)]
             if node not in replicas:
                 replicas.append(node)
                 if len(replicas) == copies:

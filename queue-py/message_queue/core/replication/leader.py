@@ -362,9 +362,11 @@ class Leadership:
         self.send_missing(peer)
 
     def on_append_reply(self, peer: int, reply: AppendReply) -> None:
-        """Update a follower's progress.
+        """Update a follower's progress, commit what that allows, and send what it still lacks.
 
-        Ignore replies that claim records that were never appended.
+        Ignore replies from nodes that are not followers, and replies that claim records that were
+        never appended. Replies can arrive late or twice. Only one that advances `match` restarts
+        the resend timer, and only then does `reply.gap` make `sent` fall back to `match`.
         """
         follower = self.followers.get(peer)
         if follower is None or reply.upto > self.last:
@@ -372,11 +374,9 @@ class Leadership:
         advanced = reply.upto > follower.match
         if advanced:
             follower.match = reply.upto
-            if reply.upto > self._highest_match:
-                self._highest_match = reply.upto
+            self._highest_match = max(self._highest_match, reply.upto)
             follower.last_request_ms = self._step.now_ms
-            if reply.upto > follower.sent:
-                follower.sent = reply.upto
+            follower.sent = max(follower.sent, reply.upto)
             if reply.upto > self.committed or not self.serving:
                 self._commit()
         if reply.gap and advanced:
@@ -394,7 +394,7 @@ class Leadership:
             self.send_missing(peer)
 
     def on_own_write(self, upto: int) -> None:
-        """Record that the local log is durable up to `upto`."""
+        """Record that the local log is durable up to `upto`, and commit what that allows."""
         if upto > self.own_match:
             self.own_match = upto
         # The local write usually finishes first, and then commits nothing if there are followers.

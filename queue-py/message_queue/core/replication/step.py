@@ -285,7 +285,11 @@ class Quorum(Struct, frozen=True):
         )
 
     def majority_seq(self, stored_seqs: Mapping[int, int]) -> int:
-        """Return the highest seq that a majority of each group has stored."""
+        """Return the highest seq that a majority of each group has stored.
+
+        `stored_seqs` has the last seq on the disk of each node, or -1. Other nodes than those of
+        the groups do not count.
+        """
         if not self.old_replicas:
             return sorted(map(stored_seqs.__getitem__, self.replicas))[
                 (len(self.replicas) - 1) // 2

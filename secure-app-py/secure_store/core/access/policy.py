@@ -155,17 +155,12 @@ def find_deciding_rule(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | No
 
     This scans all rules. Request handling uses the faster `PolicySet`.
     """
-    best: Rule | None = None
-    best_rank: tuple[int, ...] = ()
-    for rule in rules:
-        if verb not in rule.verbs or not matches(rule.pattern, key):
-            continue
-        rank = specificity(rule.pattern)
-        if best is None or rank < best_rank:
-            best, best_rank = rule, rank
-        elif rank == best_rank and rule.effect is Effect.DENY:
-            best = rule
-    return best
+    matching = [rule for rule in rules if verb in rule.verbs and matches(rule.pattern, key)]
+    return min(
+        matching,
+        key=lambda rule: (specificity(rule.pattern), rule.effect is Effect.ALLOW),
+        default=None,
+    )
 
 
 def is_allowed(rules: Iterable[Rule], verb: Verb, key: str) -> bool:
@@ -212,6 +207,7 @@ class CompiledRules:
 
     @staticmethod
     def _insert(node: TrieNode, segments: list[str], allow: bool) -> None:
+        """Add the decision for a pattern's segments to the trie whose root is `node`."""
         for segment in segments:
             if segment == "*":
                 node.star = allow if node.star is None else node.star and allow
@@ -232,6 +228,7 @@ class CompiledRules:
         return self._search(self._roots[verb], key.split("/"), 0) or False
 
     def _search(self, node: TrieNode, segments: list[str], depth: int) -> bool | None:
+        """Return the decision below `node` for `segments[depth:]`, or None if no rule matches."""
         if depth == len(segments):
             return node.exact
         literal = node.literal.get(segments[depth])

@@ -39,8 +39,8 @@ _Caller = str | Waiter  # A client ID, or a waiter that has `holding`.
 def find_cycle(table: LockTable, waiter: Waiter) -> tuple[str, ...]:
     """Return the deadlock cycle that an enqueued waiter creates, or an empty tuple.
 
-    The cycle has the client ID of each caller, and starts with the requester. Each caller waits for
-    the next.
+    The cycle has the client ID of each caller, and starts with that of `waiter`. Each caller waits
+    for the next, and the last one waits for the first. The table is not changed.
     """
     if not _may_block_others(table, waiter):
         return ()

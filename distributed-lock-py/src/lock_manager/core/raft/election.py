@@ -48,7 +48,10 @@ def start_election(state: RaftState, *, transfer: bool) -> None:
     """Increment the term, vote for this node and request the other nodes' votes.
 
     The requests and the node's own vote are held back until the vote is durable. Otherwise the node
-    could crash, forget its vote, and vote for another candidate in the same term.
+    could crash, forget its vote, and vote for another candidate in the same term. The node sends
+    its own vote to itself as a `VoteReply`, which `on_vote_reply` counts like any other.
+
+    `transfer` means that the leader requested this election. It is only passed on.
     """
     roles.transition(state, RoleEvent.START_ELECTION)
     _leave_leader(state, state.term + 1, pre_vote=False, transfer=transfer)
@@ -76,6 +79,7 @@ def _leave_leader(state: RaftState, term: int, *, pre_vote: bool, transfer: bool
 
 
 def _request_votes(state: RaftState, term: int, *, pre_vote: bool, transfer: bool) -> None:
+    """Send a `RequestVote` for `term` to every other voter."""
     for peer in sorted(state.members.voters - {state.me}):
         request = RequestVote(
             sender=state.me,
@@ -95,9 +99,6 @@ def _request_votes(state: RaftState, term: int, *, pre_vote: bool, transfer: boo
 def on_request_vote(state: RaftState, request: RequestVote) -> None:
     """Handle a vote or pre-vote request.
 
-    A node grants at most one vote per term, and only to a candidate whose log is at least as up to
-    date as its own (§5.4.1).
-
     A node that has recently heard from a leader denies pre-votes. With `check_quorum`, it also
     denies real votes without adopting their term (§6). This is safe because that setting makes a
     leader step down when it has lost its majority.
@@ -105,39 +106,64 @@ def on_request_vote(state: RaftState, request: RequestVote) -> None:
     protects_leader = state.config.pre_vote if request.pre_vote else state.config.check_quorum
     if protects_leader and state.has_active_leader and not request.transfer:
         _deny(state, request, VoteReason.LEADER_ACTIVE)
-        return
-    if request.term > state.term and not request.pre_vote:
+    elif request.pre_vote:
+        _decide_pre_vote(state, request)
+    else:
+        _decide_vote(state, request)
+
+
+def _is_up_to_date(state: RaftState, request: RequestVote) -> bool:
+    """Return whether the candidate's log is at least as up to date as this node's (§5.4.1)."""
+    return (request.last_term, request.last_index) >= (state.log.last_term, state.log.last_index)
+
+
+def _judge_request(state: RaftState, request: RequestVote) -> VoteReason:
+    """Return `GRANTED`, or the reason to deny the vote. Change nothing.
+
+    A node votes for at most one candidate per term, never in an earlier term than its own, and only
+    if the candidate's log is up to date. A pre-vote is judged without adopting its term, so
+    `request.term` can exceed `state.term`. The node has not voted in such a term yet.
+    """
+    if request.term < state.term:
+        return VoteReason.STALE_TERM
+    if request.term == state.term and state.voted_for not in (None, request.sender):
+        return VoteReason.ALREADY_VOTED
+    return VoteReason.GRANTED if _is_up_to_date(state, request) else VoteReason.LOG_IS_BEHIND
+
+
+def _decide_vote(state: RaftState, request: RequestVote) -> None:
+    """Adopt the request's term if it is higher, and then grant or deny the vote (§5.2).
+
+    A granted vote restarts the election timer, and must be durable before its reply is sent.
+    """
+    if request.term > state.term:
         roles.adopt_term(state, request.term, request.sender)
-    log = state.log
-    up_to_date = (request.last_term, request.last_index) >= (log.last_term, log.last_index)
-    if request.pre_vote:
-        can_vote = request.term > state.term or (
-            request.term == state.term and state.voted_for in (None, request.sender)
-        )
-        if not (can_vote and up_to_date):
-            _deny(state, request, _denial_reason(state, request, can_vote=can_vote))
-            if not up_to_date:
-                _campaign_instead(state)
-            return
-        _report_decision(state, request, VoteReason.GRANTED)
-        state.send(
-            VoteReply(
-                sender=state.me, to=request.sender, term=request.term, granted=True, pre_vote=True
-            )
-        )
-        _yield_to_lower_id(state, request)
+    if (reason := _judge_request(state, request)) is not VoteReason.GRANTED:
+        _deny(state, request, reason)
         return
-    can_vote = request.term == state.term and state.voted_for in (None, request.sender)
-    if not (can_vote and up_to_date):
-        _deny(state, request, _denial_reason(state, request, can_vote=can_vote))
-        return
-    _report_decision(state, request, VoteReason.GRANTED)
+    _report_decision(state, request, reason)
     if state.voted_for is None:
         state.set_hard_state(state.term, request.sender)
     state.reset_election_timer()
     state.send_when_durable(
         VoteReply(sender=state.me, to=request.sender, term=state.term, granted=True)
     )
+
+
+def _decide_pre_vote(state: RaftState, request: RequestVote) -> None:
+    """Reply whether this node would grant the vote, without changing its term or its vote."""
+    if (reason := _judge_request(state, request)) is not VoteReason.GRANTED:
+        _deny(state, request, reason)
+        if not _is_up_to_date(state, request):
+            _campaign_instead(state)
+        return
+    _report_decision(state, request, reason)
+    state.send(
+        VoteReply(
+            sender=state.me, to=request.sender, term=request.term, granted=True, pre_vote=True
+        )
+    )
+    _yield_to_lower_id(state, request)
 
 
 def _campaign_instead(state: RaftState) -> None:
@@ -169,12 +195,6 @@ def _yield_to_lower_id(state: RaftState, request: RequestVote) -> None:
         state.reset_election_timer()
 
 
-def _denial_reason(state: RaftState, request: RequestVote, *, can_vote: bool) -> VoteReason:
-    if can_vote:
-        return VoteReason.LOG_IS_BEHIND
-    return VoteReason.STALE_TERM if request.term < state.term else VoteReason.ALREADY_VOTED
-
-
 def _report_decision(state: RaftState, request: RequestVote, reason: VoteReason) -> None:
     state.notifications.append(
         VoteDecided(
@@ -204,7 +224,12 @@ def _deny(state: RaftState, request: RequestVote, reason: VoteReason) -> None:
 
 
 def on_vote_reply(state: RaftState, reply: VoteReply) -> None:
-    """Count a vote, unless it belongs to an earlier term or phase of the election."""
+    """Count a vote, unless it belongs to an earlier term or phase of the election.
+
+    A candidate counts the votes of its term, and becomes the leader with a majority. A
+    pre-candidate counts the pre-votes for the next term, and starts the election with a majority.
+    The caller has already adopted a higher term, except that of a granted pre-vote.
+    """
     if reply.pre_vote:
         if state.role is not Role.PRE_CANDIDATE:
             return

@@ -51,35 +51,25 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
         if not entries:
             acknowledge(state, force=True)
             return
-    if log.term_at(prev_index) != prev_term:
+    new_entries = _missing_entries(state, prev_index, prev_term, entries)
+    if new_entries is None:
         if state.config.explain:
             state.notifications.append(EntriesRejected(append.sender, (prev_term, prev_index)))
         reject(state, append.sender, append.prev_index, append.read_round, prev_term)
         return
-    last_new_index = prev_index + len(entries)
-    new_entries = (
-        list(entries) if prev_index == log.last_index else _missing_entries(state, entries)
-    )
     if new_entries and new_entries[0].index <= state.commit_index:
         problem = f"would overwrite the committed entry {new_entries[0].index}"
         state.notifications.append(InvalidMessage(append.sender, problem))
         return
-    if new_entries:
-        if state.config.explain:
-            previous_index = new_entries[0].index - 1
-            replaced_index = (
-                new_entries[0].index if new_entries[0].index <= log.last_index else None
-            )
-            matched_entry = (log.term_at(previous_index) or 0, previous_index)
-            state.notifications.append(
-                EntriesAppended(append.sender, matched_entry, last_new_index, replaced_index)
-            )
-        _append_entries(state, new_entries)
-    follower_state.matched_index = max(follower_state.matched_index, last_new_index)
-    if append.commit > state.commit_index:
-        index = min(append.commit, last_new_index)
-        if index > state.commit_index:
-            commit_to(state, index)
+    last_new_index = prev_index + len(entries)
+    if new_entries and state.config.explain:
+        previous_index = new_entries[0].index - 1
+        replaced_index = previous_index + 1 if previous_index < log.last_index else None
+        matched_entry = (log.term_at(previous_index) or 0, previous_index)
+        state.notifications.append(
+            EntriesAppended(append.sender, matched_entry, last_new_index, replaced_index)
+        )
+    _accept_append(state, new_entries, last_new_index, append.commit)
     if last_new_index > log.durable_index:
         follower_state.ack_due = True
         if new_entries and not is_new_round:
@@ -151,26 +141,60 @@ def _is_well_formed(append: AppendEntries) -> bool:
     return True
 
 
-def _missing_entries(state: RaftState, entries: tuple[LogEntry, ...]) -> list[LogEntry]:
-    """Return the entries starting at the first one that is not already in the log.
+def _missing_entries(
+    state: RaftState, prev_index: int, prev_term: int, entries: tuple[LogEntry, ...]
+) -> list[LogEntry] | None:
+    """Compare the leader's entries with the log, and change nothing.
 
     Matching entries are kept, so that a delayed, shorter message does not truncate entries from a
     newer one (§5.3, "if an existing entry conflicts").
+
+    Returns:
+        None if the log has no entry at `prev_index` with the term `prev_term`. Otherwise, the
+        entries starting at the first one that is not already in the log. That list may be empty.
     """
+    if state.log.term_at(prev_index) != prev_term:
+        return None
     for position, entry in enumerate(entries):
         if state.log.term_at(entry.index) != entry.term:
             return list(entries[position:])
     return []
 
 
+def _accept_append(
+    state: RaftState, new_entries: list[LogEntry], last_new_index: int, leader_commit: int
+) -> None:
+    """Update the log, `matched_index` and the commit index for an append that matches the log.
+
+    Messages can arrive late, but neither index may decrease. The caller sends the reply.
+
+    Args:
+        state: The follower.
+        new_entries: The result of `_missing_entries`. They replace any conflicting end of the log.
+        last_new_index: The index of the message's last entry, or `prev_index` if it has none. The
+            message proves nothing about later entries in the log.
+        leader_commit: The leader's commit index.
+    """
+    if new_entries:
+        if new_entries[0].index <= state.log.last_index:
+            _truncate_log(state, new_entries[0].index)
+        _append_entries(state, new_entries)
+    state.follower_state.matched_index = max(state.follower_state.matched_index, last_new_index)
+    index = min(leader_commit, last_new_index)
+    if index > state.commit_index:
+        commit_to(state, index)
+
+
+def _truncate_log(state: RaftState, index: int) -> None:
+    """Remove the entries from `index` on, and the configurations in them."""
+    state.log.truncate_from(index)
+    if state.members.truncate_from(index):
+        _report_configuration(state)
+
+
 def _append_entries(state: RaftState, new_entries: list[LogEntry]) -> None:
-    """Append entries, first truncating any part of the log that conflicts with them."""
-    log = state.log
-    if new_entries[0].index <= log.last_index:
-        log.truncate_from(new_entries[0].index)
-        if state.members.truncate_from(new_entries[0].index):
-            _report_configuration(state)
-    log.append(new_entries)
+    """Append entries that directly follow the log's end, and adopt the configurations in them."""
+    state.log.append(new_entries)
     for entry in new_entries:
         if entry.kind is EntryKind.CONFIGURATION:
             state.members.append(entry.index, decode_configuration(entry.payload))

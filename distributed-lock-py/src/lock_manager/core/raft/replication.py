@@ -230,11 +230,7 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
         return
     if progress.is_stale_rejection(reply.prev_index):
         return
-    # The logs can match only at an index and a term that do not exceed the hint's. Skipping to that
-    # index takes one round trip per term instead of one per entry.
-    hint_index = min(reply.hint_index, reply.prev_index - 1)
-    if hint_index >= state.log.base_index:
-        hint_index = state.log.last_index_not_above(hint_index, reply.hint_term)
+    hint_index = _find_possible_match(state, reply)
     progress.start_probing(hint_index + 1)
     if hint_index < progress.match_index:
         # The peer lacks entries that it acknowledged. An immediate retry would be rejected again in
@@ -244,8 +240,21 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
         state.notifications.append(PeerLostEntries(reply.sender, progress.match_index, hint_index))
 
 
+def _find_possible_match(state: RaftState, rejection: AppendReply) -> int:
+    """Return the `prev_index` to try after a follower has rejected `rejection.prev_index`.
+
+    The result is below the rejected index, and never below the last index at which the logs match.
+    They can match only at an index and a term that do not exceed the hint's. Skipping to that index
+    takes one round trip per term instead of one per entry.
+    """
+    index = min(rejection.hint_index, rejection.prev_index - 1)
+    if index >= state.log.base_index:
+        index = state.log.last_index_not_above(index, rejection.hint_term)
+    return index
+
+
 def advance_commit(state: RaftState) -> None:
-    """Commit the entries that a majority of the voters has on disk.
+    """Commit the entries that a majority of the voters has on disk, if this node is the leader.
 
     The leader counts itself only after its own fsync. Entries from earlier terms are committed only
     together with an entry from the current term (figure 8).
@@ -261,10 +270,15 @@ def advance_commit(state: RaftState) -> None:
         ]
     )
     if index > state.commit_index and log.term_at(index) == state.term:
-        commit_to(state, index)
-        leader_state.commit_wait_start_ms = state.now_ms
-        leader_state.resigning = not state.is_voter and state.members.index <= index
-        confchange.promote_caught_up(state, leader_state)
+        _commit_as_leader(state, leader_state, index)
+
+
+def _commit_as_leader(state: RaftState, leader_state: LeaderState, index: int) -> None:
+    """Raise the commit index to `index`, and continue any change of the members."""
+    commit_to(state, index)
+    leader_state.commit_wait_start_ms = state.now_ms
+    leader_state.resigning = not state.is_voter and state.members.index <= index
+    confchange.promote_caught_up(state, leader_state)
 
 
 def _on_peer_progress(
