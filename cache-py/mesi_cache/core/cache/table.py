@@ -133,8 +133,14 @@ _ROWS: dict[State, dict[Event, Row]] = {
         E.TTL_REACHED: (S.I, (A.DROP,)),
         E.LOST: (S.I, (A.DROP,)),
     },
-    S.E: {E.EVICT: (S.EI_A, (A.DROP, A.SEND_PUT)), **_OWNED},
-    S.M: {E.EVICT: (S.MI_A, (A.DROP, A.SEND_PUT)), **_OWNED},
+    S.E: {
+        E.EVICT: (S.EI_A, (A.DROP, A.SEND_PUT)),
+        **_OWNED,
+    },
+    S.M: {
+        E.EVICT: (S.MI_A, (A.DROP, A.SEND_PUT)),
+        **_OWNED,
+    },
     S.IS_D: {E.LOST: (S.IS_D, (A.RESEND,)), **_WAITING_FOR_READ},
     S.IS_D_I: {E.LOST: (S.IS_D_I, (A.RESEND,)), **_WAITING_FOR_READ},
     S.IM_D: {
