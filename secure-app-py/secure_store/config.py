@@ -291,6 +291,9 @@ class Config:
         """Return the text of a command that sends a request to this node, or to `peer_url`.
 
         `/readyz` shows such texts to any client, so they lead to no token but the public one.
+
+        The command carries this node's paths and certificates. With the demo tokens, it reads
+        `DEMO_TOKEN_FILE`. Otherwise, the text requires a token in `SECURE_STORE_TOKEN`.
         """
         local = Address("localhost", self.addr.port) if self.addr.is_wildcard else self.addr
         arguments += ("--url", peer_url or f"https://{local}")

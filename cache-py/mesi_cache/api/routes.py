@@ -3,6 +3,10 @@
 Single-key handlers use a callback instead of a future, so that they respond in the same event loop
 iteration in which the result becomes known. A future would resume in the next iteration, behind any
 work that arrived in the meantime.
+
+A request with thousands of JSON elements is parsed in a helper process, because it would block the
+event loop for up to 400 ms. An embedded node parses such requests itself, because the host
+program's executable may not be a Python interpreter.
 """
 
 from __future__ import annotations

@@ -46,6 +46,9 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     `epoch` is the home's epoch as known to the sender. A home in a different epoch only replies
     with `Hello`. Outcomes of operations without effect are kept only in memory, so a duplicate that
     arrives after a restart would otherwise be mistaken for a new request.
+
+    Because the home evaluates the operation, an upgrade never modifies a stale copy, two nodes
+    cannot starve each other, and a failed compare-and-set invalidates no sharer.
     """
 
     key: str
@@ -132,7 +135,12 @@ class PutAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class OwnerWrite(msgspec.Struct, frozen=True, array_like=True, tag="Backup"):
-    """Owner to home: log this write to the line that was granted under `sequence`."""
+    """Owner to home: log this write to the line that was granted under `sequence`.
+
+    The home accepts these writes only in version order and only under the current grant. They cost
+    one message each. In return, the response to a `Fetch` carries no value, a `Put` is only a hint,
+    and owners do not have to register with a restarted home.
+    """
 
     key: str
     sequence: int

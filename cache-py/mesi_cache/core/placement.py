@@ -2,6 +2,8 @@
 
 Every node computes the same home from the same member list, without communication. Adding or
 removing a member moves only that member's keys.
+
+Keys are hashed with the members' names, so a new address moves no key.
 """
 
 from collections.abc import Callable, Sequence

@@ -2,6 +2,10 @@
 
 `evaluate` is the only function that computes a new value. It has two callers, which must get the
 same result: the key's home and its owner.
+
+Expiry times are in cluster time, on which two nodes agree in their handshake. Sending remaining
+durations instead would change every message and stored row, and a home's own wall clock could still
+step. Cluster time starts as Unix time, so the expiry times of earlier releases remain valid.
 """
 
 import re

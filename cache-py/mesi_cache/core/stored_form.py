@@ -7,6 +7,9 @@ mapped onto those before it reaches the core, so that every store and every rele
 * A binary value is the JSON object `{"$mesi_bytes":"<base64>"}`.
 * A value that is too large to load from an external store is represented by a placeholder. Reading
   the key fails, but the key can be overwritten or deleted like any other.
+
+The price is that a binary value takes a third more space. A long key keeps its beginning so that
+prefixes still match.
 """
 
 from binascii import a2b_base64, b2a_base64

@@ -21,6 +21,9 @@ functions dynamically would otherwise leave a key behind for each of them.
 An exception is not cached, and is raised to all callers in this process that were waiting for the
 computation. While the node that stores a key is unavailable (see `circuit_breaker.py`), every
 caller runs the function and nothing is cached.
+
+Callers share no computation during such an outage, because they cannot determine whether it began
+before an invalidation.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ caller deletes all remaining keys in the ordinary way.
 A request must not take effect late, because it would delete values that were written after `clear`
 had returned. The home therefore accepts it only for `REQUEST_TTL_MS` after it listed the keys, by
 its own clock. The sender waits longer than that for the response.
+
+Each delete is linearizable, but `clear` as a whole is not atomic. A generation number would take
+constant time, but every hit would have to check it, it could not cover arbitrary prefixes, and it
+would free no storage.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ also frees space on the nodes that hold their backups.
 
 When a member stops, the others copy its keys. They may exceed the limit by that member's share for
 a while, so that a restart does not evict values for which there is space again afterward.
+
+Delaying the new backups instead would leave keys with a single copy. Hits and loads do not reach a
+key's backup, so after a failover, eviction follows the order of the writes.
 """
 
 from __future__ import annotations

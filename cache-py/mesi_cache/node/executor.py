@@ -3,6 +3,19 @@
 Every input follows the same path: run the core, append to the log, send messages, and respond to
 clients. All of this runs on one event loop with no `await` between an input and its effects, so a
 client disconnect or a canceled handler cannot interrupt it halfway.
+
+A violated invariant halts the node, as a storage error does. A standalone node then exits with
+status 1, and an embedded node raises `CacheUnavailable` until it is started again. Each check is
+local and takes constant time:
+
+* `core/directory/controller.py`: A key with an owner has no other copy. A write increases the
+  version by exactly one.
+* `core/machine.py`: The epoch increases with each new member list or term.
+* `core/replication/agreement.py`: The chosen view, and the promise for the next one, never
+  decrease.
+* `storage/log/commit_log.py`: A write commits only once the log is as durable as the flags require.
+  The segment in use is never deleted.
+* `node/commit_queue.py`: Steps are released in log order.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 The core decides what must be stored, deleted and copied (`Step.save_view`, `Step.prune`,
 `Step.copy_out` and `Step.copy_in`). This module does that work in background tasks and reports
 back to the core. `core/replication/view.py` defines the terms.
+
+A restart in a cluster of three reads each row of the other two nodes once, and writes each of the
+returning node's rows once. These rules avoid other passes over the data:
+
+* A member that holds no key empties its table in one transaction.
+* A member looks for obsolete rows only if a view can have taken keys from it, and requests pages
+  only if it can be a learner.
+* After a planned stop, the other members delay new backups by the expected time of a restart. A
+  crash causes no such delay.
 """
 
 from __future__ import annotations

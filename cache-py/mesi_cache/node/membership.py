@@ -4,6 +4,10 @@ The core decides what must be stored, read or sent (`Step.adopt`, `Step.hand_ove
 `Step.take_over`). This module does that work in background tasks and reports back to the core. It
 also forwards operators' join and leave requests to the *coordinator*, the member that decides the
 next member list.
+
+A node detects that it has lost its disk when a peer reports one of its earlier epochs, although the
+data directory has no record of that peer. The node then waits for one lease, and starts new
+versions above the current time in milliseconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The I/O side of the lender: it admits the clients' near caches and passes on their messages."""
+"""The I/O side of the lender: it admits the clients' near caches and passes on their messages.
+
+A restarted node waits for one client lease, because clients may still hold copies. The node stores
+`has_lent` before its first session and clears it at a clean shutdown, so clusters without near
+caches do not wait. A node whose directory was replaced always waits.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The HTTP server has already checked a token's permission when a handler runs. This module adds the
 check of the token's name patterns, which needs the name from the request.
+
+A message ID names no queue, so an ack carries the patterns to the leader. So does a redrive,
+because each dead letter names its own source.
 """
 
 from __future__ import annotations

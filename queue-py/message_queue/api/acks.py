@@ -2,6 +2,11 @@
 
 The IDs in one request can belong to different partitions. This module groups them by partition,
 sends the groups concurrently, and combines the results into one response.
+
+A consumer that waits for the response to each ack costs the leader one read and one write per
+message. The kernel then takes a fifth of the leader's time, and leasing and rendering the next
+message about as much. RabbitMQ does not confirm acks, so its consumers transfer several messages
+per system call. A consumer of this queue gets the same benefit by not waiting for each response.
 """
 
 from __future__ import annotations

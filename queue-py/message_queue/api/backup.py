@@ -9,6 +9,14 @@ therefore makes several *passes*, each of which reads what was stored since the 
 The client omits a pending copy that has reached its queue by the last pass (`cli/backup_pages.py`).
 Such a copy can become a dead letter before that pass reads it. An extra pass therefore follows,
 which reads only dead letters.
+
+That pass skips redriven messages, whose records look like those of new copies. The queues'
+positions in their topics are separate fields of a page, so they affect neither the file format nor
+the commands of earlier releases.
+
+A backup is logical, so it fits a cluster of any size. A consistent snapshot across partitions would
+have to stop acks or keep acked bodies, and delivery is at least once anyway. A restore uses the
+transfers of topics, with each record's number as its position.
 """
 
 from __future__ import annotations

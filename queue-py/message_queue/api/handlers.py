@@ -1,4 +1,9 @@
-"""The handlers of the HTTP routes for messages, queues and the ring."""
+"""The handlers of the HTTP routes for messages, queues and the ring.
+
+A connection runs one request per event loop iteration. A pipelined consume therefore sees the
+produce before it, and never interrupts the leader in the middle of a step. `HEAD /consume` receives
+405, because it would lease a message that the client never receives.
+"""
 
 from __future__ import annotations
 

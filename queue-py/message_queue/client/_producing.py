@@ -11,6 +11,9 @@ behind it.
 The clients of a full queue compete for its free slots, and each wins in proportion to how often it
 retries. The pause is therefore short even after many rejections, and shortest for a call that is
 close to its deadline.
+
+Sequence numbers would allow a deeper pipeline, but every leader would have to replicate them for
+every producer.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ A route changes its link in two ways:
   `GIVE_UP_SILENCE_S` has passed, and then fails with an unknown outcome.
 
 A late link is given up only when another one is responsive, so a slow cluster causes no failover.
+
+Nodes report the owners on the stream, so routing costs no request.
 """
 
 from __future__ import annotations

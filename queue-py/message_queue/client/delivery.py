@@ -3,6 +3,14 @@
 A delivered message is *leased*: it is hidden from other consumers for a limited time. The client
 *settles* it with an ack (done), a nack (failed attempt) or a release (not attempted). Applications
 use a delivery through its `Message`.
+
+An *attempt* is work that began and failed. A prefetching client reports the start of work only for
+redeliveries, so most messages need no extra request. The server cannot determine which of several
+concurrent handlers has caused a crash, so a suspect message runs alone on its last attempt.
+
+A redelivery of a message that the client is still processing only replaces the receipt. If messages
+stayed unread while the event loop was blocked, the client confirms their leases before it starts
+them.
 """
 
 from __future__ import annotations

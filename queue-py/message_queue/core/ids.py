@@ -14,6 +14,9 @@ An LSN has no upper limit, and exceeds 64 bits after 16,384 elections. A tagged 
 its low 64 bits, and the leader recovers the rest from the tag (see `EpochTags.resolve`).
 
 SQS clients see the same information in the form of a UUID (see `message_uuid`).
+
+Deriving epochs from the clock would make tags unnecessary, but every LSN would then exceed 64 bits.
+Such an LSN is sent and stored as a byte string.
 """
 
 from __future__ import annotations
@@ -238,6 +241,8 @@ def _parse_uuid(text: str) -> ParsedId | None:
 
 def format_batch_receipt(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:
     """Encode the receipt for a delivery of several messages.
+
+    Unlike AMQP's `multiple` flag, the receipt is valid on any connection.
 
     Args:
         partition: The partition that holds the messages.

@@ -3,6 +3,15 @@
 Steps of the core run inside request handlers, peer connections, timers and the log's callbacks.
 Each of these would handle an exception differently, for example with a 500 response. The node
 therefore catches `InvariantViolation` around the step itself.
+
+Each check takes constant time and reads only the node's own state, so no client or peer can trigger
+one. `tests/queue_support/replication_invariants.py` has the costlier checks. The rules are:
+
+* `Step.persist`: A partition's epoch and seal never fall, and the seal never exceeds the epoch.
+* `Leadership._append`: A leader appends only in its current, sealed epoch.
+* `Leadership._commit`: A record is committed only if it has been appended.
+* `Replicator.on_durable`: A batch is reported as durable only if it has been written.
+* `Store.persist`, which halts the log itself: Batches reach the log in order.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ four steps:
 
 A round can be interrupted at any point, because a segment is deleted only after all of its live
 data is durable elsewhere.
+
+A round is due when the dead data exceeds both the live data and one segment, or sooner if the log
+is idle or the disk is full. That bounds the rewriting, and keeps a large log at about twice its
+live data at most. The `Moved` records that hold the copies change only the index.
 """
 
 from __future__ import annotations

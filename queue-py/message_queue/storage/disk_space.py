@@ -9,6 +9,9 @@ it deletes the segment. The disk therefore counts as full while two margins are 
 
 Each is limited to a sixteenth of the space that the log could use, so small disks get small
 segments.
+
+On a disk of less than about 100 MB, one batch can exceed the space that a follower has left before
+it counts as full. If no follower can store the batch, its partition waits for free space.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ files therefore hold a lower bound for the size of each segment:
 therefore be up to a second behind.
 
 Both files are only evidence. If one is missing or damaged, recovery does without it.
+
+Treating every bad last frame as damage would need no such record, but a power failure of the whole
+cluster would then stop every node from voting.
 """
 
 from __future__ import annotations

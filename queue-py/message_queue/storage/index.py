@@ -15,6 +15,8 @@ A put's location is a locator, which packs its frame's segment, offset and lengt
 
 The index also counts the live bytes of each segment, which determines when compaction rewrites or
 deletes it.
+
+Indexing whole runs of puts would save 20 bytes per message, but acks would split the runs.
 """
 
 from __future__ import annotations

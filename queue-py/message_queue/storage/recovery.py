@@ -15,6 +15,9 @@ that the segments lack. Compaction later rewrites the valid part of a damaged se
 file to `quarantine/`.
 
 `read_log` changes no file, so that a node can wait for a missing one. `prepare_log` does the rest.
+
+Trusting the snapshot without checking the segments could report an ack as stored although its
+record is corrupt. Withdrawals are durable before the node takes part in replication.
 """
 
 from __future__ import annotations

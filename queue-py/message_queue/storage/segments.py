@@ -12,6 +12,12 @@ valid CRC, instead of trusting a length that may itself be damaged.
 
 The file system calls work on Linux, macOS and Windows. All of them block, so the log runs them on
 its own threads, except for small writes.
+
+The mark is invalid UTF-8, so no message body contains it. Segment numbers are not reused, because a
+missing segment can return.
+
+Segments are not preallocated with zeros. That would make syncs faster, but after a power failure
+the resulting holes would be indistinguishable from corruption.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The subcommands of `secure-store` and `main.py`: client, node and admin commands."""
+"""The subcommands of `secure-store` and `main.py`: client, node and admin commands.
+
+Scripts rely on the admin commands' flag spellings (`parsing.py`) and exit codes (`failures.py`),
+which follow a node's conventions. The client commands follow those of the other services' commands.
+"""
 
 from __future__ import annotations
 

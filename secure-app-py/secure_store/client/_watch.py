@@ -3,6 +3,9 @@
 Programs create a watch, read their keys, and then apply the changes. That is correct only if the
 watch starts before the reads. The client therefore obtains the watch's position first. If it
 cannot, the reads proceed, and the watch begins with a `lost` event.
+
+A node sends the position immediately, because a disconnect before the first event would otherwise
+lose changes. Reads and writes of keys wait for that position, so no response has to carry one.
 """
 
 from __future__ import annotations

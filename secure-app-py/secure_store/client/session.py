@@ -3,6 +3,19 @@
 nodekit's `NodeGroup` finds the primary, retries and forwards. This module adds the store's own
 rules, chiefly when a read may fall back to the replica. Its coroutines use no event loop
 themselves, so they serve both the asyncio client and the blocking client.
+
+The rules are:
+
+* An error is `definite` only if no attempt can have taken effect. A load balancer's error page
+  counts as no response.
+* A node names its peer in the header `X-Peer-Url` of each authenticated response. Polling a status
+  route instead would add audit entries and consume the uses of a limited token.
+* Reads send `X-Read-From: primary`, because an open connection may lead to a former primary.
+* Reads fall back to the replica after `PRIMARY_WAIT_S`, because an application that cannot read its
+  secrets cannot start. The `degraded` mark keeps reads monotonic without a position in every
+  response.
+* A primary that is named in a 421 is verified like any other node. If it is unreachable or
+  untrusted, the client tries the configured URLs, and then has the replica forward the request.
 """
 
 from __future__ import annotations

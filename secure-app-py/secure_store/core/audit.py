@@ -12,6 +12,8 @@ the log was truncated, rewritten or forked.
 
 `verify` computes each MAC from the MAC that it computed for the previous line. It does not trust
 the stored one.
+
+An incomplete last line counts as truncation if it was already anchored.
 """
 
 from __future__ import annotations

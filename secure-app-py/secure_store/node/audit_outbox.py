@@ -7,6 +7,10 @@ The *watermark* marks the record up to which all entries are durable, and the au
 the entries of later records appear. At startup, the node checks the records after the saved
 watermark and writes any entries that a crash has lost. If a snapshot replaces such a record before
 the node has learned whether it was decided, the record's entry has the outcome `unknown`.
+
+An entry that was written before the decision could not state the outcome. Two entries per request,
+as in Vault, would leave the reader to match them. A write has two entries only if its outcome was
+first reported as unknown and it was decided later.
 """
 
 from __future__ import annotations

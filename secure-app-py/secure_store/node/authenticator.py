@@ -1,4 +1,7 @@
-"""Authentication: the validation of tokens, and the hashes under the cluster's token key."""
+"""Authentication: the validation of tokens, and the hashes under the cluster's token key.
+
+Valid tokens are cached until the next change to any token.
+"""
 
 from __future__ import annotations
 

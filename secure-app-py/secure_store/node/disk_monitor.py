@@ -3,6 +3,10 @@
 On each tick, the monitor passes a `DiskCondition` to the state machine, which decides whether the
 roles change (see `core/replication/step_down.py`). The monitor also starts the repair or the rescue
 of a running node, and the release of unused space.
+
+The monitor times the commits that happen anyway. A node whose own syncs are slow waits longer
+before it treats its peer as failed. With a witness, a requested promotion also waits longer for a
+slow replica.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Rotation of the data key and the master key while the node is running."""
+"""Rotation of the data key and the master key while the node is running.
+
+An old data key stays in the keyring if a quarantined copy or a corrupt row needs it. The token key
+and the audit keys are not rotated.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The last roles of a removed static token are kept in two places, and both apply. The node's own copy
 takes effect together with the removal, even while the pair cannot write. The replicated copy covers
 a node that never loaded those roles, because it was down, is new or was restored from a backup.
+
+The last roles remain a limit because a removal must not grant anything. The node's own copy is
+`static_roles.json`, and the replicated write has the audit action `static_roles`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The node's checks before and after a client's write: disk space and the audit entry."""
+"""The node's checks before and after a client's write: disk space and the audit entry.
+
+A snapshot announces its size, and a replica rejects it unless it fits above the disk's reserve. An
+empty replica needs less space, because it moves the staged rows into the tables in small commits.
+"""
 
 from __future__ import annotations
 

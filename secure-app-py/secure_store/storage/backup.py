@@ -12,6 +12,9 @@ before the file gets its final name.
 A restored store is a new cluster. It has a new cluster ID and new audit keys, starts in the next
 epoch, and has an empty log. Nodes of the old cluster and the restored node reject each other, so
 neither overwrites the other. An empty node can join it and receives a snapshot.
+
+The restored role is stored as primary, so a wrong flag cannot make the node a replica. The audit
+keys are new because two logs that are signed with the same key would look like a fork.
 """
 
 from __future__ import annotations

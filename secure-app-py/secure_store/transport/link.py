@@ -8,6 +8,9 @@ connections:
   on the next link.
 * Both nodes learn why a connection fails (see `transport/link_monitor.py`). The reasons are written
   to the audit log, so do not reword them.
+
+Records travel as plaintext inside TLS. Each node has to encrypt them again, but the nodes share no
+data key that could be stolen.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ walkthrough's certificate contains no name.
 
 With `--tls_ca` and no pins, OpenSSL verifies the chain up to that authority instead. The leaf must
 then name the peer's host, so that the witness and other holders of its certificates are rejected.
+
+One port serves both the peer and clients, so the server requests an optional client certificate on
+every connection. Browsers may show a certificate prompt for that reason. TLS 1.2 is allowed because
+curl and PowerShell on Windows 10 support nothing newer.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 An outdated record could list a replica that has since been withdrawn, and so elect a node that
 lacks acknowledged writes. The witness therefore writes the record to two files before it acts on
 it. If one of them is damaged, missing or an older copy, the other still has every promise.
+
+A checksum alone could not reveal an older copy. The witness rejects a request whose result it
+cannot store. It also probes its disk and reports a failure in each verdict, so that the nodes warn
+before they need a decision.
 """
 
 from __future__ import annotations

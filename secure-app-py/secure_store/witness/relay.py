@@ -6,6 +6,8 @@ the witness sees neither tokens nor secrets.
 
 The witness starts every epoch, so the relay needs no health checks. When the primary changes, the
 relay closes its connections to the old one, which may never respond again.
+
+A redirect would not work, because Go's HTTP client drops the credentials when the host changes.
 """
 
 from __future__ import annotations

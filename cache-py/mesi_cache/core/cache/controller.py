@@ -6,6 +6,9 @@ is classified into an event, mainly by comparing its sequence number with the li
 table in `table.py` then determines the new state and the actions.
 
 Nothing in this module blocks. Anything that happens later arrives as a message or a tick.
+
+Every hit reads the clock, because a timer would not fire while the process is stopped. The clock
+also advances while the machine is suspended.
 """
 
 from itertools import islice

@@ -7,6 +7,13 @@ the home could deadlock by waiting for an owner whose messages are stuck in the 
 `_start` classifies an entry's next request into an event, and the transition table determines the
 new state and the actions. If other nodes hold conflicting copies, the home revokes them and waits
 until each holder has acknowledged or its lease has expired. It then classifies the request again.
+
+A restarted home grants nothing until the longest lease of its previous epochs has expired, or every
+member has acknowledged its `Recall`. The acknowledgments usually take milliseconds.
+
+Only the home expires a value, in an ordinary transaction, so coherence does not depend on any
+agreement between clocks. A cache stops serving its copy slightly earlier, by its own monotonic
+clock, and sends the read to the home.
 """
 
 import heapq

@@ -6,6 +6,11 @@ fixed time instead. When the table is full, new idempotency keys are rejected, s
 never dropped early.
 
 The rows of `write_sessions.py` pass through this table too, but have their own limits.
+
+A node first *claims* the idempotency key, which is hashed to a home like any other key. That home
+stores a fingerprint of the request, and thus detects reuse even for a different cache key. An owner
+cannot determine whether such a write was applied, so it gives up its line and sends the write to
+the cache key's home. An idempotency key therefore costs a round trip and the ownership of the line.
 """
 
 from collections import OrderedDict

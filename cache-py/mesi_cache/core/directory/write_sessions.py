@@ -11,6 +11,11 @@ A session has one write in flight at a time, so only its latest outcome is neede
 grows with the number of sessions, and not with the number of writes. Both the outcomes and the
 markers are stored as rows of `idempotency.py` with reserved names. They are therefore logged, sent
 to the key's backup and moved with the key like any other idempotency key.
+
+Unlike an idempotency key, a label needs no further message, and an owner keeps its line. Only a
+cluster with backups accepts a `Cancel`. A marker lasts for an hour. A node that resumes from a
+pause of ten minutes briefly rejects labeled writes, because those in its sockets may be older than
+that.
 """
 
 from collections import OrderedDict

@@ -20,6 +20,14 @@ If an operator declares a participant lost, an amended list repeats these steps 
 `join_backups.py` explains why that loses no write of a joining member.
 
 Any message may be lost or duplicated, so the waiting side always retries.
+
+Each step is durable before it is announced, so a process may crash after any step. An old home
+keeps its records until the change ends. It deletes them before the next change begins, because a
+key that moves back would otherwise get its outdated value.
+
+A change needs every member that has not been declared lost. A majority would not be enough, because
+the handover uses only the home's copy of each key. Unless the lost member was joining, an amendment
+deletes the records that it had taken over.
 """
 
 from collections.abc import Iterable

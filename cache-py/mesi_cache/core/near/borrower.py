@@ -6,6 +6,10 @@ overtake each other.
 
 Any thread may call `lookup` and `should_borrow`. All other methods belong to one thread. There is
 no lock, so concurrent hits may be counted as one. That affects only metrics and the choice of keys.
+
+The borrower does not need the transient states of a member's cache, which exist for ownership and
+for reordered messages. A miss keeps the retries and the failover of an ordinary read, at the price
+of transferring the value twice.
 """
 
 from collections import OrderedDict

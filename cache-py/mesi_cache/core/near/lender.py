@@ -4,6 +4,14 @@ To the directory, all clients together are a single sharer named `CLIENTS`. The 
 sharer's copy with an ordinary GetS, and passes the value on to any number of clients. It returns
 the copy only when each of them has released the value or has lost its lease. Writes, deletes,
 expiry and eviction thus wait for the clients without any rule of their own.
+
+A broken connection does not end a session, because a proxy may have closed it. Only a `Goodbye` or
+the end of the lease does. No lease extends further than one lease beyond an unanswered `Revoke`, or
+beyond the home's member lease.
+
+Members treat a new epoch or term as proof that a node's copies are gone, which is not true of its
+clients' copies. Until their sessions have ended, the node therefore serves no key, hands over none,
+grants no member lease, and reports no term in its heartbeats.
 """
 
 from collections import OrderedDict

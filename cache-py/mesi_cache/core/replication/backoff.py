@@ -3,6 +3,8 @@
 A new round cancels the one in progress, which needs two round trips and two saves at a majority.
 No fixed pause is long enough for every disk and network. The pause therefore starts again with
 each vote, lasts at least as long as storing that vote did, and doubles with each round.
+
+The first round of a failover starts without a pause.
 """
 
 NEVER = float("inf")

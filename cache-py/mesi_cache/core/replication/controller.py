@@ -12,6 +12,10 @@
     copying.py     Giving a key a new backup, or returning it to a member that has restarted.
 
 A cluster with one copy of each key stays in view 0, where none of this is active.
+
+The cluster leaves view 0 when all members are configured for two copies. The voters of a sequence
+of views never change, so a membership change ends the sequence, and new backups are created
+afterward.
 """
 
 from collections.abc import Collection, Mapping
@@ -209,6 +213,9 @@ class Replication:
 
         In such a view the member stores no key, so it has nothing to remember. By installing the
         view, it gives up its lease and can serve its clients although its disk does not respond.
+
+        Two rules make this safe after a crash. The member grants no lease to a peer until the term
+        is durable, and takes its new epoch from the spare ones that every restart skips.
         """
         view = self.agreement.state.view
         if not (self.withdrawal and self.is_running) or view is None or view.successor:

@@ -9,6 +9,9 @@
    new as the one in a page, and takes precedence.
 4. It reports completion. A page can contain a write whose outcome is still in flight, so the home
    also waits until the learner has confirmed the writes that it had logged by then.
+
+Outcomes move with their key, so a retry after a failover is not applied twice. They are also
+deleted with their key, so a write that only a failed home logged is not reported as done.
 """
 
 from mesi_cache.core.outcome_pages import OutcomeTransfers

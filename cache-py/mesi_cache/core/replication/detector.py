@@ -4,6 +4,10 @@ A wrong suspicion costs a failover, but never correctness.
 
 The queries run for every heartbeat from every peer. Each one therefore checks the oldest contact
 first, and examines the individual peers only if one of them is late.
+
+Heartbeats list the members that the sender receives directly. Two members that cannot reach each
+other relay their messages through a third. Excluding one of the two would also be safe, but would
+leave that node's clients, or its host program, without service.
 """
 
 from collections.abc import Sequence

@@ -4,6 +4,12 @@ A member acts as a home and serves cached copies only while it holds a lease for
 majority, which includes itself. A member grants leases for a term only after each lease that it
 granted for an earlier term has expired or been given up. Any two majorities overlap, so all leases
 that are valid at one instant belong to the same term.
+
+A member that enters a new term begins a new epoch, drops all copies and gives up its lease. A
+planned handover thus waits for no lease, and a failover waits only for that of the failed member.
+That one lease ends both of the member's roles, as a home and as a sharer. Dropping only the copies
+of the keys that moved would keep the caches warm, but the correctness argument for restarts would
+no longer cover a failover.
 """
 
 from collections.abc import Sequence

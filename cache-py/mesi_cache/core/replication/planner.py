@@ -2,6 +2,22 @@
 
 `view.py` defines the terms. A proposal may be chosen long after it was made, so each rule relies
 for safety only on facts that stay true for as long as the current view lasts.
+
+The last holder of a key is never replaced, because an earlier holder may have an overwritten value.
+If a view makes a damaged member the only holder, that member exits. If both holders fail in the
+same view, as in a restart of the whole cluster, the first in this ranking keeps the key:
+
+1. Running members whose log is complete.
+2. Running members whose log has lost its unsynced end in what may have been a power failure. The
+   smallest loss comes first.
+3. Members that are down. Their keys wait for them.
+4. Members whose log has lost its end without such an explanation, or whose data was salvaged. The
+   smallest loss comes first.
+5. Members that are waiting because of their directories.
+6. Members that have no data.
+
+Within a rank, the member with the latest logged write comes first. That also reveals a snapshot of
+a disk that is too recent for the peers' recorded positions.
 """
 
 from collections.abc import Collection, Mapping

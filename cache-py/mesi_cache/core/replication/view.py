@@ -7,6 +7,14 @@ is the key's *home*, and the second is its *backup*.
 When the running members differ from `base`, a key belongs on the first two running members. Those
 that are not holders yet are the key's *learners*, and they copy it from its home. When all keys
 have been copied, a new view makes the running members the base, and is then *settled*.
+
+For example, a key has the rendezvous order A, B, C, and A fails and returns:
+
+1. All members run. A and B are the holders.
+2. A has failed. B is the only holder, and C is a learner.
+3. C has copied the key. B and C are the holders, and the view is settled.
+4. A runs again, and is a learner.
+5. A has copied the key. A and B are the holders, and the view is settled.
 """
 
 from functools import cached_property

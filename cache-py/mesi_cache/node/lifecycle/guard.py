@@ -7,6 +7,22 @@ empty although the cluster exists.
 
 A member that finds damage is not held. It withdraws (see `disk_monitor.py`), and serves its intact
 rows until the others have taken over.
+
+A majority can bootstrap without the other members. Its directories supersede no earlier ones, so
+they become outdated when a member of the real cluster returns. An empty member does not bootstrap
+once it has met a peer whose release is too old for a link.
+
+If all members get empty directories in turn, the cache must serve either all keys or none. It
+cannot always start empty, because one member may have copied keys, and another's real volume may
+still exist. Treating SQLite like `--store=memory` would let one missing volume discard intact data.
+There are therefore two outcomes:
+
+* The cache starts empty if nothing of the old cluster is left. An empty node records no sightings,
+  which would make the other founders look outdated. Waiting instead would need a stored record of
+  the old cluster.
+* Otherwise, all nodes wait and print the same remedy. A *remnant* of the old cluster is a copy that
+  has begun, or a member list with a joined member, whose name is lost. Two lost directories can
+  thus stop a large cluster entirely.
 """
 
 from __future__ import annotations

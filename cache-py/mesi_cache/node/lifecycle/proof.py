@@ -5,6 +5,11 @@ that has a lease in it. The member cannot become a holder again without copying 
 
 Each of those homes must also have sent a report, because this member may be the only one to know
 that a home runs on an old copy.
+
+Suppose that C starts without its volume, so `guard.py` suspends its core. To A and B, C is down,
+and they choose a view in which C holds no key. With that proof, C copies its keys. If B lacks its
+volume too, there is no majority and no new view, so the real directories stay valid. Without
+backups there is no proof, so the member waits for an operator unless `may_continue_empty` applies.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A value needs space three times before it is stored: in the log, in SQLite's WAL and in the database
 file. If the node accepted writes until the log failed, it could neither save them nor save the
 deletes that would free space. It therefore rejects writes while there is still room for both.
+
+If another program takes that room and the node's reserve, only the affected keys are blocked.
 """
 
 from __future__ import annotations

@@ -1,5 +1,15 @@
 """The detection of damaged and missing files, and the recovery from them.
 
+Each kind of data has its own check:
+
+* A row has a checksum in a second table, which also reveals a missing row.
+* A fingerprint in memory reveals an outdated row. Idempotency keys and outcomes have none. The
+  stored sum of the fingerprints reveals older pages at a start and at both ends of a copy.
+* The database has SQLite's integrity check and a count of transactions. `progress.bin` repeats the
+  count, which reveals a shortened WAL or an older copy.
+* The log has a checksum for each record, and its written and synced lengths in `progress.bin`.
+* A small JSON file has a checksum, and a generation that identifies the newer of its two copies.
+
 Read the modules in this order:
 
     damage.py       The errors, and the remedies that their messages name.

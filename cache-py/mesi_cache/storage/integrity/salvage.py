@@ -3,6 +3,11 @@
 Both keep the old files. The loss is stored in `replication.json` before any file is moved, and
 stays there until a view has taken it into account. A crash at any point therefore cannot make the
 node look intact. The caller must hold the directory's lock.
+
+A node gives up its files only with proof (see `node/lifecycle/proof.py`). A running node first
+hands over its keys, unless another home is damaged too. It then rejoins like any restarted member,
+which copies all keys anyway. Repairing single rows would copy less, but could not handle a damaged
+page or log.
 """
 
 from __future__ import annotations

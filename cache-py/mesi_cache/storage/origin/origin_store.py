@@ -20,6 +20,11 @@ again.
 
 A write that the origin rejects permanently, for example with HTTP 405, stays in the file, and the
 key is read from the file from then on.
+
+Conditional `PUT` requests would prevent late writes, but few origins support them. An origin thus
+cannot fence a failed home. A home that was frozen during a write-back could overwrite its
+successor's value at any later time, which would look like another application's write. A cluster
+with an origin therefore has no backups.
 """
 
 from __future__ import annotations

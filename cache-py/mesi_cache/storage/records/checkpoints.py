@@ -1,4 +1,9 @@
-"""Checkpoints, which save the logged writes to the backing store and delete old log segments."""
+"""Checkpoints, which save the logged writes to the backing store and delete old log segments.
+
+Each checkpoint is one transaction, which also records where the log now starts. Recovery ignores
+earlier segments, so a crash before their deletion cannot bring back an old value. Saves also remove
+expired values, even on an idle node.
+"""
 
 from __future__ import annotations
 

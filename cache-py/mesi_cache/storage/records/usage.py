@@ -1,6 +1,10 @@
 """The sizes of the values that a node stores, in the order in which they were last used.
 
 A node keeps this index only if `--store_bytes` limits its stored data.
+
+The disk use of a value depends on its size, so the node measures the disk instead of calculating
+that use. Last uses have their own table and travel next to the copied rows, so the rows keep the
+format of earlier releases.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A backup is one JSON document with the holds and the last fencing token at one log index. It does
 not contain the cluster's members, so it can be restored into a cluster of any size. It does not
 contain waiters either, because their connections end with the old cluster.
+
+The leader starts the snapshot for a backup after a linearizable read. A restore goes through the
+log, in parts, so the new cluster bootstraps as usual and no file has to be copied to each node.
 """
 
 from __future__ import annotations
@@ -189,6 +192,10 @@ def choose_token_floor(last_known_token: int, min_fencing_token: int | None) -> 
     The lost cluster may have issued any number of tokens after `last_known_token`. The result is
     therefore the Unix time in microseconds. No cluster issues a million tokens per second, so its
     counter never overtakes that time, even if it started from an earlier result of this function.
+
+    Adding a fixed margin would be unsafe, because restoring one backup twice would issue the same
+    tokens twice. Nothing that survives a disaster records the last token, so every scheme needs an
+    outside source such as the wall clock.
 
     Raises:
         ApiError: Status 409, if the clock is behind the known token and the operator has not given

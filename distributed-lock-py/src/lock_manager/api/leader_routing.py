@@ -1,4 +1,12 @@
-"""Redirection and forwarding of the requests that only the leader can handle."""
+"""Redirection and forwarding of the requests that only the leader can handle.
+
+A follower normally redirects. That costs one round trip, after which the client sends its requests
+directly to the leader.
+
+For a client that cannot reach the leader, the follower acts as an HTTP proxy instead. The leader
+thus checks the client's own token, and detects its disconnect like any other. Forwarding does not
+use the Raft links, because client traffic would then delay heartbeats.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ event loop run between them.
 
 The state machine may change between chunks. The lists of a lock's holders and waiters are copied
 together, but two locks in one response may reflect different moments.
+
+`/locks` is sorted by name so that it can be paginated. Each page scans all names, which takes
+100 ms for a million locks.
 """
 
 from __future__ import annotations

@@ -329,7 +329,11 @@ class LockProtocol:
                 await self._release(owner, name)
 
     async def _withdraw(self, acquisition: Acquisition, acquire_body: dict[str, Any]) -> bool:
-        """Undo an acquire whose outcome is unknown. Return false if the cluster cannot do that."""
+        """Undo an acquire whose outcome is unknown. Return false if the cluster cannot do that.
+
+        One log entry ends the wait, releases the grant or consumes the request ID, so the acquire
+        and the withdrawal may arrive in either order.
+        """
         names, owner = acquisition.spec.names, acquire_body["client_id"]
         body = {"client_id": owner, "request_id": acquire_body["request_id"]}
         reply = await self._post_until_decided("/withdraw", body, names[0])

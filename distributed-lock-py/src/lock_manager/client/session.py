@@ -10,6 +10,9 @@ keeps the mutex until it is settled. A delayed request therefore never affects a
 A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
 the claim uses a separate client ID, so that the cluster treats it as a separate holder. A claim
 whose caller holds other locks does the same, because deadlock detection must see its wait.
+
+Sending every request from the background thread would be slower, because a change of thread costs
+more than the request.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A task can block its loop while the requests of other tasks are in flight. A grant may then wait in
 a socket until its lease expires, and a release may never be sent. The background thread therefore
 pings each loop that has such requests, and acts in place of a loop that does not respond.
+
+For such a loop, the thread renews all leases of the waiting client IDs, and repeats the releases.
 """
 
 from __future__ import annotations

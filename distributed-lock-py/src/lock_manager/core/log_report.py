@@ -1,4 +1,13 @@
-"""The lock manager's facts in a directory report, and the rules that use them (guarantee 10)."""
+"""The lock manager's facts in a directory report, and the rules that use them (guarantee 10).
+
+The shared lifecycle uses the store ID as the directory ID, and the number of commits as the
+directory's position. Discarding a damaged or outdated store is safe only if the other nodes have
+all committed entries. The *proof* of that is a leader that has a majority without the node.
+
+With that proof, the node sets its store aside and creates an empty one with a new ID. Damage and a
+lost disk are then the same case, and a forgotten vote belongs to a store that no longer exists.
+Repairing single entries would copy less, but could not restore a lost vote.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Such a node has no `--peers`. The leader assigns its position, which its store then records. The
 members' addresses reach the node through the Raft configuration.
+
+The leader commits those addresses first. As a later leader, the new node could otherwise not reach
+a member that has lost its disk.
 """
 
 from __future__ import annotations

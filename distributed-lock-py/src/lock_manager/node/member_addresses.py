@@ -7,6 +7,11 @@ There are three sources for an address: the peer's handshake, the replicated Raf
 this node's flags. The flags may point to a proxy and may differ between nodes. The handshake and
 the configuration are normally more recent, but only the flags are correct after all nodes have
 moved at once. Peer connections therefore try all three sources.
+
+After the bootstrap, a node takes its own position from its store, or from its peers' reports while
+the store is empty. It matches the entries of `--peers` to the members by the addresses in their
+handshakes. A wrong guess is safe, because voters reject a node whose name does not match its
+position.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ If its client disconnects, the request is abandoned:
   docs/guarantees.md).
 
 The methods of `Proposals` return these follow-up commands for the node to propose.
+
+When the node loses leadership, the proposed requests fail with 503 and `"definite":false`. The
+requests in the inbox are redirected.
 """
 
 from __future__ import annotations

@@ -74,7 +74,11 @@ class NodeService:
 
     @property
     def awaits_restore(self) -> bool:
-        """Whether clients are rejected because this cluster has no fencing tokens to continue."""
+        """Whether clients are rejected because this cluster has no fencing tokens to continue.
+
+        Only the leader checks the flag, and it is not replicated. The last token is 0 only in a
+        cluster that has never been used, restored or raised, so no further state is needed.
+        """
         return self._config.await_restore and not self._state.machine.table.last_token
 
     def submit(self, command: Command, listener: Listener) -> PendingRequest:

@@ -2,6 +2,11 @@
 
 Watches exist only in the leader's memory. A leader that steps down fails them, and each client then
 sends its last version to the next leader.
+
+A watch is a linearizable read that compares states instead of replaying events. A client that
+reconnects after any delay thus receives the current state, and needs no history that could have
+been compacted. The cost is that a watch may skip intermediate states, which leader election does
+not need.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ If the store finds damage while it is running, it rewrites its files from the no
 
 After a write fails, the store writes nothing more and reports no further success. The node must
 then halt.
+
+The store uses SQLite, which provides atomic updates and ships with Python. With early checkpoints
+(see `database`), it is as fast as a custom log file would be.
 """
 
 from lock_manager.storage.errors import CorruptStoreError, StoreError, StoreFailedError

@@ -1,4 +1,7 @@
-"""The measurement of how long the disk takes, including an operation that has not returned."""
+"""The measurement of how long the disk takes, including an operation that has not returned.
+
+A store with a slow disk keeps committing while it is idle, to detect that the disk has recovered.
+"""
 
 from __future__ import annotations
 

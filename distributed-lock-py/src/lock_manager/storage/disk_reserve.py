@@ -9,6 +9,10 @@ gradually, because the process that filled the disk would use up any surplus.
 
 Only a snapshot lets the store shrink, and the old data is deleted only after the snapshot is
 complete. The disk therefore counts as full as soon as a second copy of the data would not fit.
+
+SQLite reports an exceeded quota like any other rejected write, so all of them count as a full disk.
+The reserve does not help against `RLIMIT_FSIZE`, so writes block until that limit is raised. An
+fsync that fails for lack of space counts as a disk failure.
 """
 
 from __future__ import annotations

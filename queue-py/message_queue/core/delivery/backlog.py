@@ -7,6 +7,9 @@ sequence number (LSN) determines a message's position and the remaining data is 
 
 A message leaves the backlog when it is about to be delivered or a request refers to its ID. It then
 gets an entry or becomes part of an in-flight batch.
+
+The backlog cannot hold other messages, because a bit cannot record when a message is due or which
+message blocks it. Consumes and exact counts would have to scan all delayed and blocked messages.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ because the native API's consumers rely on that.
 
 A copy's delay, TTL and retention all count from the publish, so the time that it spends in the
 topic's log extends none of them.
+
+A full queue skips expired copies without needing space, so its retention also bounds the topic's
+log. Converting the retention into a TTL would cost an entry in memory for every copy.
 """
 
 from __future__ import annotations
@@ -112,6 +115,9 @@ def publication_id(entry_id: str) -> str:
     """Return the SNS message ID of a log entry.
 
     It is a hash, because a client could use the entry's own ID to ack the entry.
+
+    A dedupe mark refers to the entry, so a duplicate receives the ID of its original. An ID derived
+    from the dedupe ID would repeat after five minutes, and consumers would discard the new message.
     """
     return str(uuid5(NAMESPACE_URL, entry_id))
 

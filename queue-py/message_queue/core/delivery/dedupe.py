@@ -2,6 +2,9 @@
 
 The clients give every message an ID, so a busy partition has millions of them. The window therefore
 keeps only a 128-bit digest of each ID, and one object for all IDs of a batch.
+
+The IDs themselves are in the index of every replica (see `message.DedupeMark`). A duplicate
+succeeds even if the queue is full, because its original may be the message that filled the queue.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The delivery of ready messages to consumers: leasing, long polls and the order within groups."""
+"""The delivery of ready messages to consumers: leasing, long polls and the order within groups.
+
+A group offers only its first message, unless the consume has `whole_groups`. Streams do not use
+that option, because their handlers run concurrently. The group's next message becomes ready only
+after the ack of its predecessor has committed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The operations on existing leases: acks, nacks, extensions, expiry and failover."""
+"""The operations on existing leases: acks, nacks, extensions, expiry and failover.
+
+A *receipt* is the pair (epoch, delivery number). A delivery that never reached a consumer does not
+count as an attempt, but its number is not reused. Otherwise a repeated release would take the
+message from the next consumer.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 A connection that failed silently looks alive from the leader's side for a while. Without this list,
 the released messages would be delivered to the same dead connection again.
+
+Only the receiver can determine whether a delivery arrived, and releasing one that did would give a
+message two consumers. Each consumer lease therefore carries a *ticket*, which identifies the
+delivery and is shared with the followers. A client that reconnects, or a node that abandons a
+forwarded consume, uses the ticket to revoke the deliveries that it has not received.
 """
 
 from __future__ import annotations

@@ -19,6 +19,11 @@ While one subscriber lags, the log keeps messages that the others already have. 
 stores its *progress*, the positions of all subscribers, so that the next leader does not start
 over. The queue's own position is not enough, because a deleted queue stores none for the copies
 that it rejects.
+
+Unlike a dedupe mark, a position never expires and takes constant space. Writing to all subscribers
+within the request would need a transaction across partitions, and one full queue would fail it. A
+log for each subscriber would multiply the writes. The cost of the shared log is that a stalled
+subscriber keeps all later entries on disk, even those that it skips.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A confirmed record is on a majority of its partition's replicas. Any N - majority + 1 replicas that
 have lost nothing therefore have all confirmed records between them.
+
+Suppose that A and B confirm a message while C is down, and then both start without their volumes.
+Without this rule, a unanimous election would seal C's state, and the message would stay void after
+the volumes return.
 """
 
 from __future__ import annotations

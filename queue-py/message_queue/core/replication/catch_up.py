@@ -1,4 +1,8 @@
-"""State transfer: how a follower copies a partition and installs a leader's seal."""
+"""State transfer: how a follower copies a partition and installs a leader's seal.
+
+The leader repeats its seal until the follower replies. The follower keeps the first seal, so its
+work only shrinks. The records that it misses meanwhile follow in another, shorter round.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,8 @@ class CatchUp:
     have lost only some of its data.
 
     The seal is written only after every held put in its summary is in the local log.
+
+    Of N replicas, N - majority + 1 must confirm. With three replicas, those are both others.
     """
 
     def __init__(

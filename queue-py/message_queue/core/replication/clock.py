@@ -7,6 +7,8 @@ One step advances it by at most `MAX_STEP_MS`, so a node that was paused or susp
 expire everything when it resumes. The skipped time, including any time for which the node was
 stopped, accumulates in `missed_ms`. It is added once a majority of the nodes has missed that much.
 Time therefore passes while the whole cluster is down, but a single wrong clock has no effect.
+
+A node logs cluster time periodically while it holds any message.
 """
 
 from __future__ import annotations

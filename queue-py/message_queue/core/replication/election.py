@@ -19,6 +19,10 @@ The latest seal that any node reports determines whose votes are needed (see `Qu
 with an outdated quorum learns the new one from the replies. It then contacts the additional nodes,
 or gives up if it is no longer a replica. If the election has a `target`, its seal names new
 replicas, and a majority of them must vote too.
+
+A vote also lists the puts that its replica has withdrawn as unreadable. They are not void, so a
+unanimous election takes them even from a replica with an older seal. If damage has destroyed every
+record that lists such a put, the election cannot distinguish it from a void one, and drops it.
 """
 
 from __future__ import annotations
@@ -69,6 +73,12 @@ def current_bootstrap_rule(step: Step) -> BootstrapRule:
 
     Normally all nodes must be up and on the initial ring. Only that proves that the partition never
     existed.
+
+    A node that is empty at any later time must have lost its disk, so two empty nodes wait for the
+    third. If all initial nodes lose their disks, the result looks like a new cluster.
+
+    With `--found_with_majority`, two nodes can bootstrap a second time if a disk is lost before the
+    third node has started. The lineages reveal that conflict, but the nodes cannot repair it.
     """
     if step.placement.ring.version > 1:
         return BootstrapRule.NEVER

@@ -6,6 +6,17 @@ A follower that renews a lease votes for no other node for `lease_ms` on its own
 The leader measures the lease from when it sent the heartbeat, and stops slightly earlier. Without a
 lease, it neither delivers nor accepts messages. A successor can therefore be elected only after the
 old leader has stopped serving.
+
+Contacting a majority for every delivery would allow faster failovers, but deliveries are frequent
+and failovers are rare. The time to replace a leader depends on how it failed:
+
+* A silent leader is replaced after the election timeout, which is longer than a lease.
+* A leader that has disconnected is replaced when its lease ends.
+* A leader that has restarted is replaced immediately.
+
+A restarted follower waits for one lease period unless the old leader reports that it no longer
+leads. To avoid that wait after a power failure, a node connects back to a restarted peer
+immediately, sends it a heartbeat, and resends its election requests on the new link.
 """
 
 from __future__ import annotations

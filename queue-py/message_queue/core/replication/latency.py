@@ -1,6 +1,8 @@
 """The measured speed of the disk and the network, by which elections and handovers are extended.
 
 No lease depends on these measurements, so a wrong one can only cost time.
+
+Leases keep their fixed length, which limits the round-trip time to about 300 ms.
 """
 
 from __future__ import annotations

@@ -15,6 +15,12 @@ A partition moves in these steps:
 
 Only the partition's leader starts a move. If the leader or the successor fails, the replicas named
 by the latest seal elect a new leader, which starts again.
+
+After step 4, the new replicas decide alone, because any majority of the old ones reveals them to a
+candidate in its votes. A seal that never reached a majority of the old replicas was never served,
+and may be overruled. This is joint consensus (Ongaro and Ousterhout 2014, §6) with the sealing of
+Stoppable Paxos (Lamport et al. 2008). A released replica keeps only its epoch and the list of
+current replicas.
 """
 
 from __future__ import annotations
@@ -231,6 +237,9 @@ class RingCoordinator:
 
     Only one change runs at a time. `placement.ring` is always committed, and its version only
     grows.
+
+    A change can start only if every partition has a leader. A leave also requires that every
+    partition keeps a reachable majority. Any later coordinator can continue a change.
     """
 
     def __init__(

@@ -634,6 +634,10 @@ class Replica:
         """Stop serving, and hand leadership to node `to` once nothing is in flight.
 
         If `target` is not empty, the successor moves the partition to those replicas.
+
+        A leader does this on SIGTERM, and when a replica that the ring prefers has returned. It
+        passes on the consumer leases, so no message is delivered twice. A handover to a preferred
+        replica waits for the end of a purge, so that the purge can report its result.
         """
         leadership, step = self.leadership, self.step
         if leadership is None:

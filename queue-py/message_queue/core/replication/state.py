@@ -8,6 +8,9 @@ The records form an observed-remove set without tombstones (Bieniusa et al., "An
 conflict-free replicated set", 2012). The context covers every record that this node has verified on
 its own disk. A put that is covered but not held has been acked. No tombstone is needed: receiving
 the put again, or merging with a node that missed the ack, does not restore it.
+
+Nothing has to be kept for replicas that are down, and a lost record costs only a resend. A
+partition's *settings* are key-value pairs, of which a merge keeps the value with the highest LSN.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 The replication core does the copying. This module decides when the node may take part in it. A node
 whose directory is refused, outdated, lacks a segment, or is empty without proof is *suspended*.
 Like a paused process, it neither votes nor stores anything, so the mistake can still be undone.
+
+An empty node needs proof for all its partitions. If it copied only some, its new directory would
+supersede the one on its missing volume. Until the cluster has an ID, empty replicas follow only the
+rules of elections, so an interrupted bootstrap needs no operator.
+
+A node that is copying is not ready, but it serves requests, because it may already lead partitions.
 """
 
 from __future__ import annotations

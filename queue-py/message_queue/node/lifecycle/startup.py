@@ -1,4 +1,8 @@
-"""The part of a start in which the node decides whether it may open its data directory."""
+"""The part of a start in which the node decides whether it may open its data directory.
+
+A node does not open a damaged or outdated log until all its partitions are proven (see
+`core/placement/proof.py`). It then withdraws its votes in place, and copies only what it lacks.
+"""
 
 from __future__ import annotations
 

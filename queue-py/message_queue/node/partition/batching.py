@@ -4,6 +4,16 @@ A *wave* consists of the next batch of every partition that has pending operatio
 step of the replication core, one frame to each peer and one sync on each node, however many
 partitions it covers. Without waves, a load that is spread over many queues would pay those costs
 for almost every message.
+
+A batch costs about the same regardless of its size, and each partition's batch is still appended,
+indexed and committed separately on every replica. Many queues therefore cost more per message,
+unless there are many more clients than busy partitions. The cost does not depend on the amount of
+stored data, and grows linearly with the number of replicas.
+
+Suppose that a client's 32 tasks each produce one message. On a single queue, that takes two syncs
+in the whole cluster. On many queues it takes about four, because the messages go to three leaders.
+On 256 queues, a message also takes four times as many Python calls, since it is a batch of its own
+with its own dedupe mark.
 """
 
 from __future__ import annotations

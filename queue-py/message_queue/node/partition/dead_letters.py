@@ -16,6 +16,12 @@ from the message ID, so repeating step 2 does not create a second copy.
 
 Notes are stored as settings of the partition. Each queue has its own note, so a full dead-letter
 queue does not block the moves of other queues.
+
+A repeated move creates duplicates only if the partition had no leader for the five minutes of the
+dedupe window. A late ack cancels the move until step 2 begins, and is rejected from then on.
+
+A redrive covers the dead letters that are present when it starts. If it continues under the next
+leader, that leader counts `max` from zero again.
 """
 
 from __future__ import annotations

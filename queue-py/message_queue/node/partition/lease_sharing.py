@@ -1,4 +1,8 @@
-"""The pace at which leaders send their consumer leases to the other replicas."""
+"""The pace at which leaders send their consumer leases to the other replicas.
+
+The delays of nacks are shared in the same way. Making either durable would cost a write per
+delivery. The price is that a crash may repeat the last deliveries and fail to count an attempt.
+"""
 
 from __future__ import annotations
 

@@ -48,6 +48,8 @@ class MemoryBudget:
     memory that is left below the ceiling. The largest queues are thus rejected first, and each
     queue that grows leaves room for smaller ones. These are the dynamic thresholds of a network
     switch (Choudhury and Hahne 1998).
+
+    A fixed allowance for each queue would not bound the total.
     """
 
     __slots__ = ("_cache_bytes", "keep_bodies", "limit", "used")

@@ -6,6 +6,9 @@ which the machine refers to an operation that is in progress.
 
 There are two kinds of lease. A message's lease hides it from other consumers. The *leader lease* is
 the period in which no other node can become the partition's leader.
+
+An operation that was proposed but misses `COMMIT_TIMEOUT_S` fails with `"definite": false`. A purge
+has that deadline for each slice.
 """
 
 from __future__ import annotations

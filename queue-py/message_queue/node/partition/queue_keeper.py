@@ -7,6 +7,8 @@ first *keeps* the queue, by storing the queue's settings unchanged. It then mark
 
 Earlier releases stored references without the mark. A new leader keeps their queues and marks them.
 A backup contains the marks, so a restore creates only the queues that may have been forgotten.
+
+Tombstones for deleted queues would serve the same purpose, but could never be removed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The rebuilding of a partition's delivery machine by its new leader."""
+"""The rebuilding of a partition's delivery machine by its new leader.
+
+The rebuild runs in small steps, so that the leader keeps its lease. The leader builds every
+`MessageEntry` before it serves, so a failover takes longer with many entries. Serving earlier would
+need a rule for each operation that meets a missing entry, and a produce needs all dedupe marks in
+any case.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 The replication core decides what the ring is. This module connects to the ring's members, stores
 the ring on disk, tracks address changes, and serves join and leave requests.
+
+After a node has left, its peers reject its links, and it responds with 503. Positions only grow, so
+a node whose peers were all replaced accepts the ring from nodes with higher positions.
+
+Addresses are used only to connect, so changing them needs no quorum. Nodes exchange them on their
+links and through `POST /peer/join`, and store them in `ring.json`.
 """
 
 from __future__ import annotations

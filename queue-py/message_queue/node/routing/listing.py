@@ -3,6 +3,10 @@
 A list operation names one partition and is routed like any other operation. The node that leads
 that partition responds for all partitions that it serves, and names them. The request is repeated
 for the partitions that no response has covered, for example because they moved meanwhile.
+
+Every page of `/queues` requests all queues from every leader. It reports `"complete": false` if a
+partition has no reachable leader after `RETRY_FOR_S`. An unconfigured queue is listed only while it
+holds messages or until its leader changes, because mistyped names would otherwise stay forever.
 """
 
 from __future__ import annotations

@@ -23,6 +23,9 @@ the receiving node either runs the operation or responds that it is not the lead
 takes at most two hops. Peer connections can lose messages, so a forwarded operation has an unknown
 outcome if the connection breaks or the response times out. An operation that was never sent has
 definitely had no effect.
+
+Only an unknown outcome can break the order. Awaited operations are not ordered, so a long poll
+blocks nothing. A node that is cut off from the majority rejects waiting operations immediately.
 """
 
 from __future__ import annotations

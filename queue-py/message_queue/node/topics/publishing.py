@@ -3,6 +3,13 @@
 Matching can take far longer than a leader lease. It therefore runs in *slices*, between which the
 event loop does other work. A publish that does not fit into the current slice waits in its topic's
 *line*, and all later publishes of that topic wait behind it. A waiting publish has had no effect.
+
+If the leadership ends meanwhile, the router retries the publish. Its commit deadline starts only
+after the match. Filters run before the entry is stored, because a later match could use a filter
+that did not exist at the time of the publish.
+
+Release 0.5.0 stored some entries with *deferred* matches. Each of those runs against the current
+filter when a transfer or a backup reads the entry.
 """
 
 from __future__ import annotations

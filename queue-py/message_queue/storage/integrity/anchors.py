@@ -3,6 +3,14 @@
 A node that trusted an older copy would vote as if it still had all the records that it once
 confirmed. The log's subdirectory has its own anchor, because it can be restored without the rest.
 The outer anchor also names the segment that the last run opened first.
+
+The check compares a file's inode and generation with the recorded ones, so even a current copy
+differs. That caution costs little: the node needs its confirmers, and a cluster of copies needs a
+unanimous election.
+
+A snapshot of the file system keeps inodes, so peers also record the synced end of each node's log.
+If every peer that saw the later state is down, the rollback goes undetected. To rule that out,
+every restart would have to wait for all replicas, which would give up fault tolerance.
 """
 
 from __future__ import annotations

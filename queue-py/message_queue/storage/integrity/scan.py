@@ -2,6 +2,9 @@
 
 Without it, a damaged copy would stay unnoticed until the other copies are needed. The scan compares
 each segment with the running CRC that the log keeps in memory, so it decodes nothing.
+
+Unlike recovery, a running node still has its state in memory, so it withdraws only the puts that it
+cannot read.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Only a static token may adopt. It never expires and has no ancestors, so an adoption shortens no
 lifetime and creates no cycle. The caller must be allowed to create each credential itself.
+
+Orphan tokens would also let a static token retire, but no tokens file would limit them, and no
+single revocation would reach them.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ Role IDs and secret IDs appear in key names only as keyed hashes.
 Both the creator of an AppRole and the issuer of a secret ID leave their roles behind as *ceilings*.
 A token from a login is limited by all of them, even if policies change later. It is also limited
 by the current roles of the static tokens that the creator and the issuer descend from.
+
+An AppRole outlives the token that created it, since administrators' tokens expire. It therefore
+needs a permission of its own rather than `admin` on `tokens`. A login consumes a use of the secret
+ID and creates the token in one record.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 An *accessor* is the public identifier of a token. A token's *ceilings* are the role sets of its
 ancestors, each of which must also allow a request. A `uses_left` of -1 means that the token has no
 use limit.
+
+Any token may create children, because Terraform's Vault provider does so by default and a child
+gains no permission. The parent is checked again when the write is planned, because the child of a
+revoked token would never be revoked.
+
+A renewal stores the token again with a new expiry time. No child expires after its parent, so
+authentication never has to check the expiry of ancestors. Tokens from `POST /tokens` are not
+renewable by default, because existing programs rely on their TTL.
 """
 
 from __future__ import annotations

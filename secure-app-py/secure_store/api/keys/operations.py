@@ -2,6 +2,13 @@
 
 After a restart, a read waits until earlier writes to its key are decided, because it could
 otherwise return older data.
+
+Vault's API cannot express a key with an empty or `.` segment. That API, the dashboard and the
+command do not create such keys. `POST /set` does, because existing programs use keys such as
+`/app/db`.
+
+A value with many elements is parsed in a separate process, because it would block the event loop
+for up to 300 ms.
 """
 
 from __future__ import annotations

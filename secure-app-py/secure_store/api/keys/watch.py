@@ -6,6 +6,11 @@ before it is sent. A value that is no longer readable by then is replaced with a
 The last event of each log record carries the record's `id`. A client that reconnects to either node
 with `Last-Event-ID` receives the changes that it missed. It receives `lost` instead if the log was
 trimmed or has diverged, or if its scope has changed (see `core/access/watch_scope.py`).
+
+An `id` consists of the record's sequence number and hash, so either node can check that it has the
+same history. Earlier events of a record have none, so a stream never resumes inside a transaction.
+If the token's `read` rules hide any key below the prefix, the `id` ends with the scope, which
+reveals a change of scope between two connections.
 """
 
 from __future__ import annotations

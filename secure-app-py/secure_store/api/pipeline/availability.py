@@ -2,6 +2,9 @@
 
 Such a node must not report that a key or a token does not exist, because Terraform, for example,
 takes a 404 to mean that nothing is deployed. It responds with 503, as a sealed Vault does.
+
+Unlike Vault, a single node needs no initialization by an operator. An empty node therefore serves
+requests unless it has evidence that a pair exists.
 """
 
 from __future__ import annotations

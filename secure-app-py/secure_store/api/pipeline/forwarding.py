@@ -8,6 +8,9 @@ changes and `curl -L` follows no 421.
 The primary authenticates the caller's own token, so forwarding grants no additional access. The
 caller's address travels in a `Forwarded` header (RFC 7239), with a MAC that only the nodes can
 compute. The primary uses that address in its audit log and for rate limiting.
+
+The MAC uses the cluster's token key. It is needed because the HTTP fast path does not expose client
+certificates. Both nodes audit the request under one request ID.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The `init` command, which prepares the files for a new pair and prints how to start it."""
+"""The `init` command, which prepares the files for a new pair and prints how to start it.
+
+The generated commands omit `--require_prepared_dir`, so that deleting the directories still gives a
+new pair.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 Each verb is decided separately, so an allow rule never takes a verb away. In Vault, the most
 specific path decides all verbs, and a policy that was translated from there can allow more than
 its author expects. The check only warns, and has no influence on any decision.
+
+Stored policies depend on the separate decisions, so the store cannot adopt Vault's rule. The API
+and the policies file use the same check. It compares every pair of rules, so the node runs it in a
+thread.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ token comes from the node's configuration instead of the log.
 
 Revoking a token also revokes its descendants. Callers cannot distinguish unknown, expired,
 exhausted and revoked tokens, because `find` returns None for all of them.
+
+A token carries the roles of its ancestors, so a later change of policy cannot give a child more
+permissions than its parent. Removing a static token does not revoke its descendants, because the
+tokens file belongs to one node, and a mistake in it must be reversible.
 """
 
 from __future__ import annotations

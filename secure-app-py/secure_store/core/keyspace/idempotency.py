@@ -11,6 +11,9 @@ under the plain one, so a lookup tries both.
 
 The Python client numbers its requests (see nodekit's `sessions.py`). Their responses are stored
 under the hash of the principal and the *session*, so that each replaces the previous one.
+
+A batch writes only the last response of each session. Cached responses omit the value, because a
+retry contains it. The row index shows that an idempotency key is new without a query.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ undeleted later. A destroy removes the value permanently. Version numbers are re
 whole key has been destroyed.
 
 The *current* version is the newest one, provided that it is not deleted, destroyed or expired.
+
+Evicting the oldest version needs only the verb `write`, as in Vault. Otherwise a write beyond the
+key's version limit would fail, or the history would grow without limit.
 """
 
 from __future__ import annotations
@@ -72,6 +75,19 @@ def find_readable(state: KeyState | None, number: int | None, now_ms: int) -> Ve
 
     Every path that returns a stored value depends on this decision. The result is None if the key
     does not exist, or if the version is deleted, destroyed, expired or no longer retained.
+
+    A value that was obtained earlier, from the log or before a wait, is read again and compared
+    just before it is sent. Its version number would not identify it, because a destroyed key
+    restarts at 1. The paths decide at these times:
+
+    * `/get`, Vault and Terraform reads, `export` and `run`: At the read, and again after a wait
+      such as the assembly of a large value.
+    * Vault's `PATCH`: Also when the write is planned, because the new version copies the old
+      fields.
+    * Watches: When the event is sent. The event waits while `/get` would respond with 503.
+    * `/list`, `/history` and the dashboard's feed: At the read. They report no values.
+    * A repeated `/set`: Never. The response echoes the request, and contains no stored value.
+    * `quarantine`: In the copy, and in the current store if that has the same version.
     """
     version = None if state is None else state.newest if number is None else state.find(number)
     return version if version is not None and version.is_readable(now_ms) else None

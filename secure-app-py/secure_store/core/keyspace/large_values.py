@@ -9,6 +9,10 @@ An *upload* key tracks the chunks, so that they can be removed later:
 * At version 1, the chunks are being written.
 * At version 2, the manifest has been stored.
 * Once the key is soft-deleted, no chunk or manifest can be added, and the chunks are being removed.
+
+A Terraform state over 1 MiB is stored in this form, after a separate process has validated and
+compressed it. One record of 32 MiB would delay heartbeats and every write behind it. The primary
+removes the chunks once no retained version refers to them.
 """
 
 from __future__ import annotations

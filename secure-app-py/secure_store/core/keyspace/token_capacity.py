@@ -23,6 +23,9 @@ def make_room(token: PutToken, tokens: TokenSet, now_ms: int) -> list[str]:
     Invalid tokens are chosen first, and then the oldest batch token. No other valid token is ever
     chosen, because its holder may rely on it until it expires.
 
+    For example, a `vault agent` that only writes its renewable token to a file would not detect the
+    revocation.
+
     Raises:
         LimitExceededError: No token can make room.
     """

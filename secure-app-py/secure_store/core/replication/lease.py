@@ -10,6 +10,9 @@ over. The primary must then observe two rules:
 
 Acknowledged writes are safe whatever the clocks do, because they need the replica's disk or the
 witness's consent. The lease only keeps a replaced primary from serving outdated reads.
+
+A primary that is continuing alone cannot be replaced, so it needs no lease and survives the loss of
+the witness too.
 """
 
 from __future__ import annotations

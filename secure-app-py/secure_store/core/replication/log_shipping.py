@@ -2,6 +2,10 @@
 
 A window limits the amount of unacknowledged data. When the replica has nearly caught up, the
 primary sets the in-step flag (see `pair.py`).
+
+The primary sets the in-step flag when the replica has almost caught up. It reports the replica as
+in step once all earlier decided records are visible there. A replica that is behind the trimmed log
+receives a snapshot.
 """
 
 from __future__ import annotations

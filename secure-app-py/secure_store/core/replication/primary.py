@@ -2,6 +2,14 @@
 
 The rest of the role is in `admission.py`, `handshake.py`, `log_shipping.py`, `commit.py` and
 `handover.py`. `pair.py` describes the protocol and defines its terms.
+
+The flags determine when a new node bootstraps:
+
+* Without `--replica`, the node holds its first write for one second. It then bootstraps, unless a
+  primary has connected or `--primary` is set.
+* With `--replica`, the node tries once to reach its replica, which may belong to a cluster. It then
+  starts alone, so that the first request does not depend on a second terminal.
+* With `--peers`, the node waits until the replica has confirmed the order of the list.
 """
 
 from __future__ import annotations

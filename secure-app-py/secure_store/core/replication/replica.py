@@ -2,6 +2,10 @@
 
 The reasons and notes below reach the audit log and HTTP error responses, so they keep their
 released wording. "Out of turn" means that a message arrived in the wrong phase.
+
+A former primary whose log has diverged saves its whole database as `quarantine-*.db`. It cannot
+save only the difference, because the log may have been trimmed. Each `Hello` carries the primary's
+last record at its promotion, so the copy shows which of its records the other node never had.
 """
 
 from __future__ import annotations
@@ -324,6 +328,10 @@ def promote_without_primary(state: PairState, effects: Effects, now_ms: int) -> 
     The promotion is safe if the primary shut down cleanly at this node's last position. It is also
     safe in `strict` mode if the primary has confirmed that this node is in step (has every
     acknowledged write). In a pair with a witness, only the witness can approve the promotion.
+
+    Because a promotion relies on `strict` mode, the replica must store a change of that mode before
+    the primary leaves it. A rejected promotion closes the link, so that a primary that had stopped
+    for it resumes.
     """
     if state.promoting is None:
         return

@@ -2,6 +2,15 @@
 
 A violation means that the code or the hardware is faulty, so the process stops before it acts on
 the broken state. The more expensive checks are in `tests/store_support/invariants.py`.
+
+The engine checks each step before it carries out the effects. A violation halts the node with exit
+code 1 and without a handover. The rules are:
+
+* The epoch, the durable position and the decided position never fall.
+* No record is visible before it is durable, or acknowledged before it is decided.
+* On the witness, the pair (epoch, revision) never falls, and an epoch keeps its primary.
+
+`storage/writer/writer.py` also checks that records are appended and applied without a gap.
 """
 
 from __future__ import annotations

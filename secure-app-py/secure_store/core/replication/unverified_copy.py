@@ -4,6 +4,10 @@ Such a node serves no data and starts no epoch by itself until it has compared i
 other node's, and has fetched the records that it lacks. A forced promotion ends that wait too. Two
 nodes that have both been moved confirm each other. The same rules let a directory catch up that is
 known to be outdated (see `standing.py`).
+
+All files of an older copy agree with each other, so a node recognizes a copy by the identity of a
+file (nodekit's `copy_hint.py`). A snapshot of a machine keeps that identity. The witness therefore
+also rejects a claim from a log that ends before the last decided record that it has seen.
 """
 
 from __future__ import annotations

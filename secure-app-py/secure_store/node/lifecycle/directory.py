@@ -1,4 +1,11 @@
-"""The store's facts about a node's data directory, while the database is closed and open."""
+"""The store's facts about a node's data directory, while the database is closed and open.
+
+A directory's position is its last decided record. Suppose that `b` starts once without its volume,
+and copies the data. Both `a` and the witness record the new directory. When the volume returns, the
+report of either shows that it is outdated, so `b` is suspended. Once `a` has proved that it has the
+data, `b` catches up and takes a new directory ID. It sets nothing aside, because the hash chain
+shows whether its log is a prefix of the other.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,14 @@
 A primary has every acknowledged write of its own epoch and of all earlier ones, unless its
 directory is outdated. A replica has them only if its primary did not continue alone, which only
 that primary's own files can show.
+
+These rules follow for a former primary:
+
+* If it is damaged, it passes its role only to a replica that has its last acknowledged write. The
+  audit log names that record. The last record in the commit marker may never have been sent.
+* If it is outdated, it fetches only records of its own epoch. If the replica has other records of
+  an earlier epoch, the primary stays suspended.
+* If it is empty, it promotes no replica, because it may have acknowledged writes alone.
 """
 
 from __future__ import annotations

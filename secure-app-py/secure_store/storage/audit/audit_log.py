@@ -17,6 +17,8 @@ There are three levels of urgency:
 If all sinks fail or hang, `unavailable_reason` reports it and the node rejects requests. Entries
 that are already chained wait in memory. Rejected requests are only counted, and one entry
 summarizes them after recovery.
+
+Health probes are not audited, because liveness must not depend on a disk.
 """
 
 from __future__ import annotations

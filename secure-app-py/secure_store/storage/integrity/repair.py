@@ -5,6 +5,10 @@ then copies all data from the other node.
 
 The first step of a repair sets the marker ahead of any database. If a later step is interrupted,
 the next start therefore finds lost commits, and starts the repair again.
+
+Replacing the whole database reuses the catch-up, and works for every kind of damage. The node keeps
+its keyring and audit log, so the peer's audit checkpoints stay valid. A running node repairs itself
+only while it follows a primary. Until then it serves its intact rows, but claims no epoch.
 """
 
 from __future__ import annotations

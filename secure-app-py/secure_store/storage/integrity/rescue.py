@@ -5,6 +5,9 @@ discard them. The node therefore stops, saves the database from that connection,
 
 If the directory was only moved or unmounted, the files are intact elsewhere. A second database in
 their place would receive writes that vanish when the directory returns, so the node stops instead.
+
+The node compares the files' identities on each tick and before it closes them. Unlike a repair, a
+rescue needs no peer, so it also covers the writes that were acknowledged after the deletion.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ record's epoch and sequence number, and is written only after the record is dura
 The log only grows until the node has stored a higher epoch, whose primary may replace it with a
 shorter one. An audit entry that refers to a record beyond the end of the database therefore proves
 a rollback, unless the database knows a higher epoch than that record's.
+
+This check also works if an attacker has rolled back the commit marker together with the database.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ Readers run during the writer's transactions, so the index must allow the rows f
 after a commit. A nonce is added before the commit and removed after it, and a name is removed
 before the commit and added after it. If a whole commit falls between a read and its check,
 `generation` has changed, and the reader tries again.
+
+Nonces are random, so they serve as fingerprints without any hashing.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The result lacks the unreadable keys, and may contain rows that had reverted to older content. It
 has no tokens and no secret IDs, because a revocation may be among the lost changes.
+
+Only `doctor` and `backup` salvage. A node never does so by itself, because the result may be wrong.
 """
 
 from __future__ import annotations

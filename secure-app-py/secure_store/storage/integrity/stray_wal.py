@@ -2,6 +2,8 @@
 
 SQLite applies any log that it finds, so the old pages would hide the later ones, and the next
 checkpoint would overwrite them. The commit marker proves that a database needs no log.
+
+A start sets such a log aside only if the database alone is intact and matches the marker.
 """
 
 from __future__ import annotations

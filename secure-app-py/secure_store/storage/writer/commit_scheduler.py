@@ -14,6 +14,10 @@ disk is slow.
 is not urgent and needs no fsync. They are applied in batches, which writes a frequently changed key
 only once. The next synced commit makes a batch durable. If a power failure loses a batch, the next
 start applies the same records again.
+
+**Trade-offs.** A disk that hangs during an inline commit blocks the node, which the peer detects
+within 1.5 s. A custom log in front of SQLite would save 50 µs per write, which does not justify a
+second recovery path.
 """
 
 from __future__ import annotations

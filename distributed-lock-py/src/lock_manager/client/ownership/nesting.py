@@ -1,4 +1,9 @@
-"""The relation of a new request to the locks that its caller already holds."""
+"""The relation of a new request to the locks that its caller already holds.
+
+A waiting request lists those locks for deadlock detection. Listing them for each of n locks would
+take quadratic time. A caller with more than `MAX_VISITED_HOLDS` holds therefore tries without
+waiting first, and lists its locks only if that fails.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,11 @@ The first of these steps that finds a hold decides:
 4. Any hold that `acquire` has taken, if there is only one, or if a permit is being released.
 
 A former holder stops after step 2 if it is a task, and otherwise after step 1.
+
+Any thread may release a hold, even of a reentrant lock, because programs pass holds between
+threads. A rejected release can leak a permit that the client keeps renewing. `release` therefore
+fails only if its caller certainly has no hold, or if a wrong choice would free an exclusive lock
+that is in use.
 """
 
 from __future__ import annotations

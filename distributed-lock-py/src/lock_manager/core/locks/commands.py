@@ -84,6 +84,11 @@ class AcquireWithOptions(Acquire, frozen=True, tag=9):
 class CallerAcquire(Acquire, frozen=True, tag=13):
     """An `Acquire` by one of several independent callers that share a client ID.
 
+    Suppose that one thread of a client holds `b`, and another waits for `a`, whose holder then
+    requests `b`. The two clients wait for each other, but the first thread will finish. This
+    request is therefore a vertex of its own in the wait-for graph. A client ID for each caller
+    would need a keepalive for each caller, and would change the IDs that other clients see.
+
     Attributes:
         options: As in `AcquireWithOptions`, or None if there are none.
         holding: The tokens of the holds that cannot be released while this request waits, by lock
@@ -119,7 +124,10 @@ class Revoke(Release, frozen=True, tag=12):
 
 
 class ReleaseAll(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A command to release all locks of a client."""
+    """A command to release all locks of a client.
+
+    Waiting requests are not canceled, because they end when their connections close.
+    """
 
     client_id: str
 
@@ -151,6 +159,12 @@ class Undelivered(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
     The leader proposes at most one of these for the original response, and at most one for each
     retry that received the same grant.
+
+    A hold without a lease must never be taken from a client that received the grant, and must not
+    stay forever with a client that did not. The leader therefore reports only a certain loss: the
+    connection closed before the response was written, or TCP never received an acknowledgment for
+    it. A response that was in flight when a leader died counts as delivered. A waiter that was
+    queued under a previous leader has no connection, so its grant starts with no delivery.
     """
 
     client_id: str
@@ -176,6 +190,8 @@ class EnableSessions(msgspec.Struct, frozen=True, array_like=True, tag=15):
     """A command that permanently switches the reply cache to `SESSION_RULES`.
 
     Numbered request IDs then use sessions, and a full cache no longer prevents releasing a lock.
+
+    The leader proposes this command when the first request needs it.
     """
 
 
@@ -184,6 +200,8 @@ class EnableGrantCounts(EnableSessions, frozen=True, tag=16):
 
     Each hold then counts the requests that were granted it, and `Withdraw` undoes only one of them.
     Release 0.5.0 cannot read this command, so the leader waits until all members are upgraded.
+
+    A node that has applied this command rejects peers of that release.
     """
 
 

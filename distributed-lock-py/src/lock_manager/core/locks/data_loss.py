@@ -1,4 +1,9 @@
-"""The detection of clients whose holds were lost together with a cluster's data."""
+"""The detection of clients whose holds were lost together with a cluster's data.
+
+A keepalive that lists no tokens cannot fail just because its client holds nothing, since a client
+may keep sending keepalives after its own release. An expiry or an operator's release therefore
+leaves a record for ten minutes. For ten minutes after a loss of data, `DataLoss` inverts that rule.
+"""
 
 from __future__ import annotations
 

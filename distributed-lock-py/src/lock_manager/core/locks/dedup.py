@@ -5,6 +5,10 @@ request that is waiting for a lock is kept for as long as it waits.
 
 The Python clients number their requests (see nodekit's `sessions.py`). The key of such a request is
 its session ID, so each reply replaces the previous one of its session.
+
+Without sessions, 1,000 requests per second keep 150 MB of replies. A session does not belong to a
+client ID, because a client derives new IDs for competing callers. Its random ID appears in no
+listing. Sessions need no registration, which would cost each short-lived client another commit.
 """
 
 from __future__ import annotations

@@ -49,7 +49,14 @@ def original_id(placeholder: str) -> str:
 
 
 class Hold(msgspec.Struct, gc=False, eq=False):
-    """One client's ownership of one lock. All times are in cluster time."""
+    """One client's ownership of one lock. All times are in cluster time.
+
+    The hold keeps its first token, so that a retry is still recognized after an upgrade.
+
+    A reservation is an ordinary hold, so queues, semaphores and timers need no special case for a
+    minimum hold time. If the hold stayed with its client instead, that client could acquire the
+    lock again, and a long-running worker would run the same scheduled job twice.
+    """
 
     lock_name: str
     client_id: str

@@ -17,6 +17,9 @@ its disk, and the other nodes reject its new store.
 
 Only the coordinator knows when all nodes have the entry. The other nodes therefore do not campaign
 until they have received a message from a leader or a candidate.
+
+If the coordinator's disk is lost in the few milliseconds between that entry and the election, an
+operator has to recover the cluster.
 """
 
 from __future__ import annotations

@@ -152,6 +152,8 @@ class RaftCore:
         two election timeouts before it campaigns. Stepping down sooner would only disrupt a busy
         cluster, so a silent peer counts as reachable for two timeouts. A peer whose connection is
         broken counts as reachable for one timeout.
+
+        Safety does not depend on these times, because reads and writes need a majority anyway.
         """
         state = self.state
         timeout_ms = state.config.election_timeout_ms
@@ -220,6 +222,10 @@ class RaftCore:
         A leader assumes that its in-flight messages to the peer were lost. A follower that loses
         the connection to its leader assumes that the leader has died, and schedules an early
         election.
+
+        A killed process resets its connections, so only a leader that hangs costs a full election
+        timeout. Followers campaign in order of node ID to avoid split votes. With slow event loops,
+        that order roughly halves the longest times without a leader.
         """
         state = self.state
         self._advance_clock(now_ms)

@@ -11,6 +11,9 @@ The first two steps must be separate. A single entry could be rolled back after 
 the new store, and that node would then count the new store's vote in place of the old one.
 
 The configuration alone determines the next step, so any later leader can continue a repair.
+
+A cluster of two is not repaired automatically, because the survivor cannot determine whether the
+lost node had changed the membership.
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 They run in `RaftCore.drain`, so a broken state never reaches the disk, a peer or a client. They
 read only this node's own state. The thorough checks for the simulations are in
 `tests/lock_support/raft_invariants.py`.
+
+The rules are:
+
+* The term and the commit index never fall.
+* A vote never changes within a term.
+* No committed entry is replaced.
+* Only durable entries are acknowledged.
+
+The lock state machine has no such checks, because a failed one would stop every node at the same
+entry.
 """
 
 from __future__ import annotations

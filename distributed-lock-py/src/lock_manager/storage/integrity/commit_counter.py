@@ -6,6 +6,11 @@ each commit is written to this file, in place and without an fsync.
 
 The count is exact after the process is killed. After a power failure, or on a full copy-on-write
 file system, it may be too low but never too high, so it is always a lower bound.
+
+An fsync would double the cost of a commit. The price is that this file misses a loss that rolls the
+count back too, as in a power failure that coincides with the damage. The peers have then recorded a
+higher count, or the leader detects that the node lacks entries that it acknowledged. Either starts
+a repair.
 """
 
 from __future__ import annotations
