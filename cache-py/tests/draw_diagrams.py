@@ -12,11 +12,12 @@ from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.cache.table import Event, State
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
 
+MESI_NAMES = {State.M: "Modified", State.E: "Exclusive", State.S: "Shared", State.I: "Invalid"}
 # The arrows of the four-state diagram: the first state, the label, and the events that follow.
 # The transition table determines where each arrow ends.
 MESI_ARROWS = [
-    (State.I, "read, no other copy", [Event.LOAD, Event.DATA_E]),
-    (State.I, "read, other copies", [Event.LOAD, Event.DATA_S]),
+    (State.I, "read alone", [Event.LOAD, Event.DATA_E]),
+    (State.I, "read with others", [Event.LOAD, Event.DATA_S]),
     (State.I, "write", [Event.STORE, Event.DATA_M]),
     (State.E, "write", [Event.COMMIT]),
     (State.E, "remote read", [Event.FETCH_KEEP]),
@@ -35,11 +36,11 @@ def _build_stable_table() -> dict[Any, Any]:
         state = first_state
         for event in events:
             state, _ = LINE_TABLE[state, event]
-        table[first_state, label] = (state, ())
+        table[MESI_NAMES[first_state], label] = (MESI_NAMES[state], ())
     return table
 
 
-def _render_mermaid(table: dict[Any, Any]) -> str:
+def _render_mermaid(table: dict[Any, Any], *settings: str) -> str:
     arrows: dict[tuple[str, str], list[str]] = {}
     for (state, event), (next_state, _) in table.items():
         arrows.setdefault((str(state), str(next_state)), []).append(str(event))
@@ -48,13 +49,13 @@ def _render_mermaid(table: dict[Any, Any]) -> str:
         for (source_state, next_state), events in arrows.items()
         if source_state != next_state
     ]
-    return "\n".join(["```mermaid", "stateDiagram-v2", *rows, "```"])
+    return "\n".join(["```mermaid", "stateDiagram-v2", *settings, *rows, "```"])
 
 
 def diagrams() -> dict[str, str]:
     """Return the diagrams for cache lines and directory entries, omitting self-transitions."""
     return {
-        "MESI": _render_mermaid(_build_stable_table()),
+        "MESI": _render_mermaid(_build_stable_table(), "    direction LR"),
         "line": _render_mermaid(LINE_TABLE),
         "entry": _render_mermaid(ENTRY_TABLE),
     }

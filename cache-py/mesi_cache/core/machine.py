@@ -695,7 +695,10 @@ class Machine:
             self.directory.load_failed(step, key, f"{source} has not handed over the key")
 
     def on_time_jump(self, step: Step) -> None:
-        """Apply a forward jump of cluster time to the copies, whose TTLs run on local clocks."""
+        """Apply a forward jump of cluster time to the copies, whose TTLs run on local clocks.
+
+        The node shortens the TTLs of its own copies, and dismisses its clients' near caches.
+        """
         self.cache.shorten_ttls(step)
         self.lender.dismiss_all(step)
 

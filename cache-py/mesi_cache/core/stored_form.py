@@ -8,7 +8,7 @@ mapped onto those before it reaches the core, so that every store and every rele
 * A value that is too large to load from an external store is represented by a placeholder. Reading
   the key fails, but the key can be overwritten or deleted like any other.
 
-The price is that a binary value takes a third more space. A long key keeps its beginning so that
+In this form, a binary value takes a third more space. A long key keeps its beginning so that
 prefixes still match.
 """
 

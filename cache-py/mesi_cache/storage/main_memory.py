@@ -4,6 +4,8 @@ A write is first appended to the log. Once the log is as durable as the flags re
 send the messages and responses that reveal the write. A periodic checkpoint saves all logged
 records to the store and deletes the old log segments. The only disk I/O on the event loop is the
 two unsynced writes in `append`, to the log and to `progress.bin`.
+
+A home rejects new writes once `MAX_UNSAVED_KEYS` keys are unsaved or pending at an origin.
 """
 
 from __future__ import annotations

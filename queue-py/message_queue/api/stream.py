@@ -14,6 +14,9 @@ client does not read its output, the server stops reading the client's input.
 When a connection closes, deliveries that were not yet written to it are undone. Deliveries that
 were written stay leased until their leases expire, so the client can reconnect to any node and ack
 or nack them. If some of those never arrived, the client releases them with `revoke`.
+
+A subscription is a repeated long poll, so no state has to move when a leader changes. Its
+deliveries may wait for `MAX_DELIVERY_DEFER_S` to share a frame (compare RFC 1122, §4.2.3.3).
 """
 
 from __future__ import annotations

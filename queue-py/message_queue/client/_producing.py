@@ -2,7 +2,9 @@
 
 If two items for one queue were in flight, the node could reject the first and accept the second. A
 retry would then store the first one last. The calls for each queue or topic therefore form a
-*line*, which has one item in flight. The calls that arrive meanwhile become the next item.
+*line*, which has one item in flight. The calls that arrive meanwhile become the next item. Sequence
+numbers would allow a deeper pipeline, but every leader would have to replicate them for every
+producer.
 
 A rejected batch has had no effect. The line then halves its batches, until the rejection belongs to
 one call. A call that can never succeed fails, and a call for a full queue waits with all later ones
@@ -11,9 +13,6 @@ behind it.
 The clients of a full queue compete for its free slots, and each wins in proportion to how often it
 retries. The pause is therefore short even after many rejections, and shortest for a call that is
 close to its deadline.
-
-Sequence numbers would allow a deeper pipeline, but every leader would have to replicate them for
-every producer.
 """
 
 from __future__ import annotations

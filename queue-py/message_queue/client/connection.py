@@ -2,7 +2,8 @@
 
 Every queue belongs to a partition, and every partition has a *route*: the link that currently
 carries its requests and subscriptions. The best link leads to the partition's owner, which saves a
-network hop. Any other node that knows an owner can forward to it.
+network hop. Any other node that knows an owner can forward to it. Nodes report the owners on the
+stream, so routing costs no request.
 
 A route changes its link in two ways:
 
@@ -13,8 +14,6 @@ A route changes its link in two ways:
   `GIVE_UP_SILENCE_S` has passed, and then fails with an unknown outcome.
 
 A late link is given up only when another one is responsive, so a slow cluster causes no failover.
-
-Nodes report the owners on the stream, so routing costs no request.
 """
 
 from __future__ import annotations

@@ -11,12 +11,11 @@ bootstrapped again reaches the same epochs a second time. Each leader therefore 
 functions that build and parse IDs work with these tagged LSNs. IDs of earlier releases have tag 0.
 
 An LSN has no upper limit, and exceeds 64 bits after 16,384 elections. A tagged LSN contains only
-its low 64 bits, and the leader recovers the rest from the tag (see `EpochTags.resolve`).
+its low 64 bits, and the leader recovers the rest from the tag (see `EpochTags.resolve`). Deriving
+epochs from the clock would make tags unnecessary, but every LSN would then exceed 64 bits. Such an
+LSN is sent and stored as a byte string.
 
 SQS clients see the same information in the form of a UUID (see `message_uuid`).
-
-Deriving epochs from the clock would make tags unnecessary, but every LSN would then exceed 64 bits.
-Such an LSN is sent and stored as a byte string.
 """
 
 from __future__ import annotations

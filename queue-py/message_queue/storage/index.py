@@ -5,7 +5,8 @@ holds the fields other than the body.
 
 The index contains only live puts, which are those that replication holds or has copied. A million
 of them must fit into memory, so there is no object per put. Instead, a block of up to 1,024
-consecutive sequence numbers stores columns as arrays, at 30 bytes per put.
+consecutive sequence numbers stores columns as arrays, at 30 bytes per put. Indexing whole runs of
+puts would save 20 bytes per message, but acks would split the runs.
 
 A put that is not a plain message (it has a group, delay or TTL, or is a dedupe mark) also has an
 "extra": its reduced meta, kept in a dict. Headers and bodies are read from the segment on demand.
@@ -15,8 +16,6 @@ A put's location is a locator, which packs its frame's segment, offset and lengt
 
 The index also counts the live bytes of each segment, which determines when compaction rewrites or
 deletes it.
-
-Indexing whole runs of puts would save 20 bytes per message, but acks would split the runs.
 """
 
 from __future__ import annotations

@@ -8,13 +8,13 @@ frame    = length:u32le  crc:u32le  b"\xd6Q"  payload     length counts the mark
 
 The CRC also covers the length, so a corrupt length is detected like any other corruption. The
 two-byte mark lets a reader continue after damage. It searches for the next mark whose frame has a
-valid CRC, instead of trusting a length that may itself be damaged.
+valid CRC, instead of trusting a length that may itself be damaged. The mark is invalid UTF-8, so no
+message body contains it.
 
 The file system calls work on Linux, macOS and Windows. All of them block, so the log runs them on
 its own threads, except for small writes.
 
-The mark is invalid UTF-8, so no message body contains it. Segment numbers are not reused, because a
-missing segment can return.
+Segment numbers are not reused, because a missing segment can return.
 
 Segments are not preallocated with zeros. That would make syncs faster, but after a power failure
 the resulting holes would be indistinguishable from corruption.

@@ -2,12 +2,11 @@
 
 Terraform and Vault's clients accept only one address, so they lose the store together with that
 machine. The relay copies bytes between such a client and the primary. TLS ends at the primary, so
-the witness sees neither tokens nor secrets.
+the witness sees neither tokens nor secrets. A redirect would not work, because Go's HTTP client
+drops the credentials when the host changes.
 
 The witness starts every epoch, so the relay needs no health checks. When the primary changes, the
 relay closes its connections to the old one, which may never respond again.
-
-A redirect would not work, because Go's HTTP client drops the credentials when the host changes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The locks and leases of one open asyncio client.
 
-The calling task acquires and releases its locks itself, on its own event loop. The background
-thread renews the leases, and settles each claim that its caller cannot settle: one that was
-canceled or lost, one whose release is not awaited, and one whose loop is blocked.
+The calling task acquires and releases its locks itself, on its own event loop. A change of thread
+would cost more than the request. The background thread renews the leases, and settles each claim
+that its caller cannot settle: one that was canceled or lost, one whose release is not awaited, and
+one whose loop is blocked.
 
 Tasks share a client ID, so a local mutex keeps them from holding the same lock together. A claim
 keeps the mutex until it is settled. A delayed request therefore never affects a later claim.
@@ -10,9 +11,6 @@ keeps the mutex until it is settled. A delayed request therefore never affects a
 A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
 the claim uses a separate client ID, so that the cluster treats it as a separate holder. A claim
 whose caller holds other locks does the same, because deadlock detection must see its wait.
-
-Sending every request from the background thread would be slower, because a change of thread costs
-more than the request.
 """
 
 from __future__ import annotations

@@ -3,13 +3,12 @@
 The ready list holds messages that have a `MessageEntry`. The backlog holds plain messages, which
 have no group, delay or TTL, and uses only one bit for each. That is enough, because the log
 sequence number (LSN) determines a message's position and the remaining data is either on disk
-(`IndexView`) or in memory (`WaitingBatch`).
+(`IndexView`) or in memory (`WaitingBatch`). The backlog cannot hold other messages, because a bit
+cannot record when a message is due or which message blocks it. Consumes and exact counts would have
+to scan all delayed and blocked messages.
 
 A message leaves the backlog when it is about to be delivered or a request refers to its ID. It then
 gets an entry or becomes part of an in-flight batch.
-
-The backlog cannot hold other messages, because a bit cannot record when a message is due or which
-message blocks it. Consumes and exact counts would have to scan all delayed and blocked messages.
 """
 
 from __future__ import annotations

@@ -5,10 +5,8 @@ messages that are delivered together therefore form one `InFlightBatch`, with on
 and one lease record. Leasing and acking it costs about as much as for a single message.
 
 An ack of part of a batch splits the batch. A nack, extension or release converts the affected
-message into a `MessageEntry`, and an expired lease converts all of them. Messages with a group, a
-delay or a TTL are never in a batch.
-
-Redelivery is thus implemented only once, for entries.
+message into a `MessageEntry`, and an expired lease converts all of them. Redelivery is thus
+implemented only once, for entries. Messages with a group, a delay or a TTL are never in a batch.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """The first step of purging or deleting a queue, which discards its pending copies.
 
 Only the topics know their subscriptions, so the queue's leader lists the topics first. It then
-advances the queue's position in each of them to the end of the topic's log.
+advances the queue's position in each of them to the end of the topic's log. A cutoff by time could
+drop a later publish, because the nodes' cluster times differ slightly.
 
 A position outlives the deletion of its queue, because the topic offers the discarded copies again
 until it has received and stored the position. After the subscription has ended too, the next purge
 or deletion in the partition removes the position.
-
-A cutoff by time could drop a later publish, because the nodes' cluster times differ slightly.
 """
 
 from __future__ import annotations

@@ -3,12 +3,11 @@
 A queue that was created by its first message is forgotten when it is empty and its leader changes.
 To a stored reference, that would look like a deletion. The leader that stores a reference therefore
 first *keeps* the queue, by storing the queue's settings unchanged. It then marks the reference with
-`KEPT_KEY`. If the queue of a marked reference does not exist, a client has deleted it.
+`KEPT_KEY`. If the queue of a marked reference does not exist, a client has deleted it. Tombstones
+for deleted queues would serve the same purpose, but could never be removed.
 
 Earlier releases stored references without the mark. A new leader keeps their queues and marks them.
 A backup contains the marks, so a restore creates only the queues that may have been forgotten.
-
-Tombstones for deleted queues would serve the same purpose, but could never be removed.
 """
 
 from __future__ import annotations

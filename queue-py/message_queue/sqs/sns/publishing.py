@@ -2,8 +2,7 @@
 
 Each message is prepared in two forms. A subscription with raw delivery receives the message and its
 attributes as if it had been sent to the queue. Any other subscription receives SNS's JSON envelope.
-
-Each message is published in both forms, so the core builds no envelope.
+The core therefore builds no envelope.
 """
 
 from __future__ import annotations

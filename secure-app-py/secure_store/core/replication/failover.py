@@ -15,10 +15,8 @@ withdrawn the replica.
 
 The witness starts every epoch except a forced one, so two nodes never start the same epoch. A
 replica claims its epoch after a planned handover too. So does a primary that has restarted or
-handed over and then cannot reach its replica.
-
-The price is that `promote` needs the witness. Without that rule, a primary that restarted during a
-handover could start the same epoch as its successor.
+handed over and then cannot reach its replica. Otherwise, a primary that restarted during a handover
+could start the same epoch as its successor. The price is that `promote` needs the witness.
 
 **Directories.** The witness lists only a directory that it has seen. If the replica connects with
 another directory, the primary first has the witness withdraw the replica, and lists it again once

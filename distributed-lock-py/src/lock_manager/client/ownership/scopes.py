@@ -15,6 +15,9 @@ modified. These are the rules:
   `f_trace`. Frames that have returned are dropped after the next renewal.
 * A suspended generator shares its hold only through `with`, `yield from` or the body of a loop. The
   body is the code that runs while the iterator is on the value stack. This also reads bytecode.
+
+The inference exists because `ThreadPoolExecutor` runs all jobs of a thread in one context, and the
+manual promises that those jobs exclude each other.
 """
 
 from __future__ import annotations
