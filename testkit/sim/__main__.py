@@ -61,7 +61,10 @@ def main() -> int:
         title = f"Simulation {target}:{selected_scenarios[0].name}"
         recording = options.new_recording(arguments, title, f"seed {arguments.seed}")
         view = simulation.load_view(target)
-        simulation.record(selected_scenarios[0], arguments.seed, recording, view, arguments.from_ms)
+        with options.tracing(arguments, recording):
+            simulation.record(
+                selected_scenarios[0], arguments.seed, recording, view, arguments.from_ms
+            )
         if not recording.frames and not recording.failure:
             parser.error(f"the run ends before --from_ms={arguments.from_ms:g}")
         return options.present(arguments, [recording])

@@ -6,9 +6,11 @@ import argparse
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from testkit.visualize import page, terminal
+from testkit.visualize.code_trace import trace_code
 from testkit.visualize.recording import MAX_FRAMES, Recording
 
 
@@ -35,6 +37,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def new_recording(args: argparse.Namespace, title: str, source: str) -> Recording:
     """Create an empty recording that is configured by the parsed options."""
     return Recording(title, source, heartbeats=args.heartbeats, max_frames=args.frames)
+
+
+def tracing(args: argparse.Namespace, recording: Recording) -> AbstractContextManager[None]:
+    """Return a context that traces the code if the run is shown as a page. Tracing is slow."""
+    return trace_code(recording) if getattr(args, "html", None) else nullcontext()
 
 
 def present(args: argparse.Namespace, recordings: Sequence[Recording]) -> int:

@@ -11,6 +11,7 @@ import msgspec
 from testkit.visualize.recording import Recording
 
 _EXPORTED_FIELDS = (
+    "name",
     "title",
     "source",
     "legend",
@@ -19,11 +20,10 @@ _EXPORTED_FIELDS = (
     "columns",
     "frames",
     "arrows",
+    "sources",
 )
-
-
-def _read_asset(name: str) -> str:
-    return Path(__file__).with_name(name).read_text(encoding="utf-8")
+_HERE = Path(__file__).parent
+_VIEWER_ASSETS = ("page.css", "elements.js", "diagram.js", "code.js", "page.js")
 
 
 def render(recordings: Sequence[Recording]) -> str:
@@ -31,8 +31,20 @@ def render(recordings: Sequence[Recording]) -> str:
     runs = [
         {name: getattr(recording, name) for name in _EXPORTED_FIELDS} for recording in recordings
     ]
-    # Escape "<" so that recorded text cannot close the <script> element.
-    data = msgspec.json.encode(runs).decode().replace("<", "\\u003c")
-    return Template(_read_asset("page.html")).substitute(
-        style=_read_asset("page.css"), script=_read_asset("page.js"), data=data
+    return assemble(runs, [_HERE / "stories.js"])
+
+
+def assemble(data: object, assets: Sequence[Path]) -> str:
+    """Return the viewer with additional scripts, styles and HTML, and with `data` as `pageData`."""
+    files = [*(_HERE / name for name in _VIEWER_ASSETS), *assets]
+
+    def join(suffix: str) -> str:
+        return "\n".join(file.read_text("utf-8") for file in files if file.suffix == suffix)
+
+    return Template((_HERE / "page.html").read_text("utf-8")).substitute(
+        style=join(".css"),
+        script=join(".js"),
+        controls=join(".html"),
+        # Escape "<" so that recorded text cannot close the <script> element.
+        data=msgspec.json.encode(data).decode().replace("<", "\\u003c"),
     )

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from testkit.visualize.code_trace import Tracer
 
 MAX_FRAMES: Final = 2_000
 MAX_FIELD_LENGTH: Final = 40
@@ -80,6 +83,33 @@ class Arrow:
 
 
 @dataclass(frozen=True, slots=True)
+class Source:
+    """The source text of a function, or of a row of a transition table."""
+
+    name: str
+    path: str
+    first_line: int
+    text: str
+
+
+class Execution(NamedTuple):
+    """The lines that one function executed during an event."""
+
+    source_key: str  # A key of `Recording.sources`.
+    lines: tuple[int, ...]
+    depth: int  # The nesting level of the function's first call.
+
+
+@dataclass(frozen=True, slots=True)
+class Code:
+    """The protocol code that ran during an event. See code_trace.py."""
+
+    executions: tuple[Execution, ...]  # In the order of the first calls.
+    deciding_index: int  # The execution to show first.
+    table_rows: tuple[Source, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Frame:
     """The state of the cluster after one event.
 
@@ -92,6 +122,7 @@ class Frame:
     clock: str
     notes: tuple[str, ...]
     rows: Mapping[str, Row]
+    code: Code | None = None
 
 
 @dataclass(slots=True)
@@ -110,14 +141,18 @@ class Recording:
     max_frames: int = MAX_FRAMES
     failure: str = ""
     is_truncated: bool = False
+    name: str = ""  # Selects the recording in the URL of a page, as in stories.html#figure-8.
     frames: list[Frame] = field(default_factory=list)
     arrows: list[Arrow] = field(default_factory=list)
     # The requests and responses for a sequence diagram, each with the index of its frame.
     client_messages: list[tuple[int, Message]] = field(default_factory=list)
+    sources: dict[str, Source] = field(default_factory=dict)  # The functions that frames refer to.
+    tracer: Tracer | None = None  # Set while the code is traced.
     _in_flight_arrows: dict[Hashable, Arrow] = field(default_factory=dict)
     _notes: list[str] = field(default_factory=list)
     _caption: str = ""
     _had_traffic: bool = False  # Whether an arrow started or ended since the last frame.
+    _delivered_kind: str = ""  # The kind of the message that has arrived since the last frame.
 
     def sent(self, key: Hashable, message: Message) -> None:
         """Record that a message was sent, unless it is already known to be in flight."""
@@ -134,6 +169,7 @@ class Recording:
         """
         self.sent(key, message)
         self._end_arrow(key, lost=False)
+        self._delivered_kind = message.kind
 
     def lost(self, key: Hashable, message: Message) -> None:
         """Record that a message was lost."""
@@ -185,20 +221,28 @@ class Recording:
             for arrow in self.arrows:
                 arrow.sent = 0
         self._caption = caption
+        self.skip_code()
         self.frame("", rows, clock)
+
+    def skip_code(self, *, is_routine: bool = False) -> None:
+        """Leave the code that has run since the last frame out of the next frame."""
+        if self.tracer:
+            self.tracer.skip_step(is_routine=is_routine)
 
     def frame(
         self, event: str, rows: Mapping[str, Row], clock: str = "", *, minor: bool = False
     ) -> None:
         """Finish the current event. A `minor` event is omitted if it had no visible effect."""
-        notes, had_traffic = tuple(self._notes), self._had_traffic
-        self._notes, self._had_traffic = [], False
+        notes, had_traffic, kind = tuple(self._notes), self._had_traffic, self._delivered_kind
+        self._notes, self._had_traffic, self._delivered_kind = [], False, ""
         if minor and not notes and not had_traffic and self.frames and rows == self.frames[-1].rows:
+            self.skip_code(is_routine=True)
             return
         if len(self.frames) >= self.max_frames:
             self.is_truncated = True
             return
-        self.frames.append(Frame(self._caption, event, clock, notes, rows))
+        code = self.tracer.finish_step(kind) if self.tracer else None
+        self.frames.append(Frame(self._caption, event, clock, notes, rows, code))
 
     @property
     def columns(self) -> list[str]:

@@ -36,9 +36,11 @@ def record(runner_dir: Path, scenario: Scenario, args: argparse.Namespace) -> Re
     """Play a scenario with the runner in `runner_dir` and return its recording."""
     title, source = scenario.get("title", scenario["id"]), scenario.get("source", "")
     recording = options.new_recording(args, str(title), str(source))
+    recording.name = str(scenario["id"])
     play = load(str(runner_dir / "show.py")).record
     try:
-        recording.failure = play(scenario, recording) or ""
+        with options.tracing(args, recording):
+            recording.failure = play(scenario, recording) or ""
     except (LookupError, TypeError, ValueError, AttributeError) as error:  # A malformed step.
         recording.failure = f"error after the last step shown: {type(error).__name__}: {error}"
     return recording

@@ -104,6 +104,8 @@ class Recorder:
             event = "; ".join(self._events) or "time passes"
             self._recording.frame(event, self.rows(), self.clock(), minor=not self._had_fault)
             self._events, self._had_fault = [], False
+        else:
+            self._recording.skip_code()
 
     def rows(self) -> dict[str, Row]:
         """Return the current state of every node, by name."""

@@ -11,7 +11,7 @@ import msgspec
 
 from mesi_cache import explain
 from testkit.sim.loading import load
-from testkit.visualize import Identity, Message, Recording, Row
+from testkit.visualize import Identity, Message, Recording, Row, observer
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
@@ -80,6 +80,7 @@ class RecordedPlayer(runner.Player):
         self.recording.arrived((target, Identity(message)), described)
         self.frame(str(described), minor=True)
 
+    @observer
     def frame(self, event: str, *, minor: bool = False) -> None:
         """Record a frame for `event`, with any new transitions and responses."""
         net = self._net

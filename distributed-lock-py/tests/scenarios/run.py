@@ -290,7 +290,7 @@ STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
     "stabilize": (lambda player: player.cluster.stabilize(), ()),
     "send": (Player.send, (dict,)),
     "say": (lambda player, caption: None, (str,)),
-    "expect": (Player.expect, (dict,)),
+    "expect": (lambda player, expected: player.expect(expected), (dict,)),
 }
 
 

@@ -10,7 +10,7 @@ from lock_manager.core import raft
 from lock_manager.node import explain
 from lock_support.scripted_cluster import ScriptedCluster
 from testkit.sim.loading import load
-from testkit.visualize import Identity, Message, Recording, Row
+from testkit.visualize import Identity, Message, Recording, Row, observer
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
@@ -84,6 +84,7 @@ class RecordedCluster(ScriptedCluster):
             self.is_delivering_heartbeat = False
             self.frame(str(describe(message)))
 
+    @observer
     def frame(self, event: str) -> None:
         """Record one frame: the event, the new log lines, the messages in flight and all nodes."""
         for node_id, notification in self.notifications:
@@ -125,6 +126,10 @@ class RecordedPlayer(runner.Player):
         self.recording = recording
         self.completed_reads: set[str] = set()
         self.cluster.frame("the nodes start")
+
+    @observer
+    def expect(self, expected: dict[str, Any]) -> None:
+        super().expect(expected)
 
     def play(self, step: list[Any]) -> None:
         super().play(step)

@@ -26,14 +26,17 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import Effects
 from message_queue.core.sequence_sets import SequenceSet
-from queue_support.scenarios.cluster import PARTITION
+from queue_support.scenarios.cluster import PARTITION, replay
 from queue_support.scenarios.steps import Steps
 from testkit.sim.loading import load
-from testkit.visualize import Box, Identity, Message, Recording, Row
+from testkit.visualize import Box, Identity, Message, Recording, Row, observer
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
+
+for function in (Steps.check, Steps.expect, replay):
+    observer(function)
 
 # Captions for steps. {0} and {1} are the nodes that the step names. The remaining steps only
 # deliver frames or advance time.
@@ -117,6 +120,7 @@ class RecordedSteps(Steps):
         finally:
             self.frame(str(self.describe(sender, receiver, frame)), minor=True)
 
+    @observer
     def frame(self, event: str, *, minor: bool = False) -> None:
         for operation, outcome in self.outcomes.items():
             if self.reported.get(operation) != outcome:
@@ -133,6 +137,7 @@ class RecordedSteps(Steps):
         )
         self.recording.frame(event, self.rows(), self.clock(), minor=minor)
 
+    @observer
     def describe(self, sender: int, receiver: int, frame: Frame) -> Message:
         message = view.message(node_name(sender), node_name(receiver), frame)
         return replace(message, label="\n".join(map(self.label, frame.messages)))

@@ -32,7 +32,7 @@ from store_support.sim_streams import Reset, Syn, wire
 from store_support.sim_witness import WITNESS
 from testkit.sim import PERFECT, DiskSettings, World
 from testkit.sim.loading import load
-from testkit.visualize import Message, Recording
+from testkit.visualize import Message, Recording, observer
 from testkit.visualize.simulation import Recorder
 
 view = load(str(Path(__file__).resolve().parents[1] / "sim" / "view.py"))
@@ -73,6 +73,10 @@ class RecordedHarness(WitnessHarness):
     def __init__(self, world: World[SimNode], recording: Recording) -> None:
         super().__init__(world)
         self.recording = recording
+
+    @observer
+    def check(self, name: str) -> None:
+        super().check(name)
 
     def on_acknowledged(self, node: SimNode, payload: bytes, decided: Any) -> None:
         super().on_acknowledged(node, payload, decided)
@@ -123,6 +127,7 @@ class Player:
             case _:
                 raise ValueError(f"unknown step {step}")
 
+    @observer
     def expect(
         self, serving: list[str] | None = None, writes: dict[str, list[str]] | None = None
     ) -> None:
