@@ -193,7 +193,7 @@ class CompiledRules:
 
     The cost of a decision depends on the depth of the key, not on the number of rules. The search
     tries a literal, then `+`, then `*`, so the first decision that it finds is the most specific
-    one. If two rules end at the same node, deny wins.
+    one. If two rules have the same pattern, deny wins.
     """
 
     __slots__ = ("_roots",)

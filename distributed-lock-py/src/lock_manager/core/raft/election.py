@@ -51,7 +51,7 @@ def start_election(state: RaftState, *, transfer: bool) -> None:
     could crash, forget its vote, and vote for another candidate in the same term. The node sends
     its own vote to itself as a `VoteReply`, which `on_vote_reply` counts like any other.
 
-    `transfer` means that the leader requested this election. It is only passed on.
+    `transfer` means that the leader requested this election. The vote requests carry that flag.
     """
     roles.transition(state, RoleEvent.START_ELECTION)
     _leave_leader(state, state.term + 1, pre_vote=False, transfer=transfer)
@@ -121,8 +121,8 @@ def _judge_request(state: RaftState, request: RequestVote) -> VoteReason:
     """Return `GRANTED`, or the reason to deny the vote. Change nothing.
 
     A node votes for at most one candidate per term, never in an earlier term than its own, and only
-    if the candidate's log is up to date. A pre-vote is judged without adopting its term, so
-    `request.term` can exceed `state.term`. The node has not voted in such a term yet.
+    if the candidate's log is up to date. `request.term` can exceed `state.term`, and
+    `state.voted_for` applies only to `state.term`.
     """
     if request.term < state.term:
         return VoteReason.STALE_TERM
@@ -228,7 +228,7 @@ def on_vote_reply(state: RaftState, reply: VoteReply) -> None:
 
     A candidate counts the votes of its term, and becomes the leader with a majority. A
     pre-candidate counts the pre-votes for the next term, and starts the election with a majority.
-    The caller has already adopted a higher term, except that of a granted pre-vote.
+    `RaftCore.step` has already adopted the term of a reply that shows this node to be behind.
     """
     if reply.pre_vote:
         if state.role is not Role.PRE_CANDIDATE:

@@ -244,8 +244,8 @@ def _find_possible_match(state: RaftState, rejection: AppendReply) -> int:
     """Return the `prev_index` to try after a follower has rejected `rejection.prev_index`.
 
     The result is below the rejected index, and never below the last index at which the logs match.
-    They can match only at an index and a term that do not exceed the hint's. Skipping to that index
-    takes one round trip per term instead of one per entry.
+    An entry of the leader can match only if its index and its term do not exceed the hint's.
+    Skipping all other entries takes one round trip per term instead of one per entry.
     """
     index = min(rejection.hint_index, rejection.prev_index - 1)
     if index >= state.log.base_index:

@@ -1,0 +1,112 @@
+"""Build the standalone copy in which a student works, as a directory or as a ZIP file.
+
+The copy has one service, the grader and the handout. Its files are selected by pattern, because
+bytecode, unit tests, mutation tables and design pages would all reveal the solution.
+"""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from string import Template
+from typing import Final
+
+from testkit.fixtures.services import LAYOUTS
+from testkit.labs.catalog import Lab
+from testkit.labs.skeleton import remove_solution
+from testkit.sim.loading import ROOT
+
+HANDOUTS: Final = Path(__file__).with_name("handouts")
+# Other files, such as bytecode and an editor's backups, could contain the solution.
+_SUFFIXES: Final = {"", ".py", ".json", ".html", ".css", ".js", ".svg", ".txt", ".token"}
+_GRADER_FILES: Final = (
+    "__init__.py",
+    "_compat.py",
+    "history.py",
+    "checkers/*",
+    "cluster/*",
+    "fixtures/__init__.py",
+    "fixtures/services.py",
+    "labs/*",
+    "labs/stages/__init__.py",
+    "sim/*",
+    "vendor/*",
+    "visualize/*",
+)
+_SCENARIO_FILES: Final = ("scenarios/*", "sim/harness.py", "sim/view.py", "*_support/**/*")
+
+
+def _select_files(lab: Lab) -> Iterator[Path]:
+    patterns = [
+        f"{lab.directory}/requirements.txt",
+        f"{lab.import_root}/main.py",
+        f"{lab.import_root}/{LAYOUTS[lab.service].package}/**/*",
+        f"testkit/labs/stages/{lab.name}.py",
+        *(f"testkit/{pattern}" for pattern in _GRADER_FILES),
+    ]
+    if lab.uses_scenarios:
+        patterns += [f"{lab.directory}/tests/{pattern}" for pattern in _SCENARIO_FILES]
+    yield ROOT / "LICENSE"
+    for pattern in patterns:
+        for path in sorted(ROOT.glob(pattern)):
+            if (
+                path.is_file()
+                and path.suffix in _SUFFIXES
+                and not path.name.startswith(("test_", "."))
+            ):
+                yield path
+
+
+def _fill_template(name: str, **values: object) -> str:
+    return Template((HANDOUTS / name).read_text(encoding="utf-8")).substitute(values)
+
+
+def render_handout(lab: Lab) -> str:
+    """Return the lab's task, inside the instructions that all labs share."""
+    return _fill_template(
+        "README.template",
+        number=lab.number,
+        title=lab.title,
+        task=(HANDOUTS / f"{lab.name}.md").read_text(encoding="utf-8").strip(),
+        files="\n".join(f"* `{file.path}`" for file in lab.files),
+    )
+
+
+def _render_requirements(lab: Lab) -> str:
+    """Return the service's requirements, plus the package that stops the nodes on Windows."""
+    test_pins = (ROOT / "testkit" / "requirements.txt").read_text(encoding="utf-8").splitlines()
+    (psutil_pin,) = (line for line in test_pins if line.startswith("psutil"))
+    return f"-r {lab.directory}/requirements.txt\n{psutil_pin}\n"
+
+
+def build_files(lab: Lab) -> dict[str, bytes]:
+    """Return the contents of the copy by relative path.
+
+    Raises:
+        SkeletonError: The solution cannot be removed.
+    """
+    files = {path.relative_to(ROOT).as_posix(): path.read_bytes() for path in _select_files(lab)}
+    for file in lab.files:
+        files[file.path] = remove_solution(files[file.path].decode("utf-8-sig"), file).encode()
+    files["README.md"] = render_handout(lab).encode()
+    files["check.py"] = _fill_template("check.template", number=lab.number).encode()
+    files["requirements.txt"] = _render_requirements(lab).encode()
+    return files
+
+
+def write_files(files: dict[str, bytes], directory: Path) -> None:
+    """Write files with relative paths into `directory`."""
+    for name, content in files.items():
+        path = directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+
+
+def export(lab: Lab, path: Path) -> None:
+    """Write a new copy to a ZIP file. A lecturer's own work in `.run/` is never included."""
+    files = build_files(lab)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, content in files.items():
+            archive.writestr(f"lab-{lab.number}/{name}", content)
