@@ -5,27 +5,23 @@ from __future__ import annotations
 import argparse
 import io
 import os
-import signal
 import sys
-import threading
 import traceback
 import webbrowser
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, redirect_stdout
+from contextlib import nullcontext
 from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.labs import live_cluster
 from testkit.labs.catalog import LABS, Lab
 from testkit.labs.checks import Check, Stage
+from testkit.labs.limits import CheckTimeout, limit_check
 from testkit.sim.loading import ROOT, load
 from testkit.visualize import Recording, page, trace_code
 
-CHECK_TIMEOUT_S: Final = 15.0 * TIMEOUT_SCALE  # A correct solution needs under a second per check.
 FAILURE_PAGE: Final = "failure.html"
 
 
@@ -46,32 +42,12 @@ class Grade(msgspec.Struct):
         return list(self.stages.values()).count("passed")
 
 
-class _CheckTimeout(BaseException):
-    """A check ran for too long. An `except Exception` in the student's code does not catch this."""
-
-
-@contextmanager
-def _time_limit() -> Iterator[None]:
-    """Raise `_CheckTimeout` inside an endless loop, so that the traceback shows its line."""
-
-    def interrupt(*_: object) -> None:
-        raise _CheckTimeout(f"no result after {CHECK_TIMEOUT_S:g} s. Look for an endless loop.")
-
-    # Windows has no SIGALRM, but can raise and handle SIGABRT within a process.
-    signal.signal(signal.SIGABRT, interrupt)
-    timer = threading.Timer(CHECK_TIMEOUT_S, signal.raise_signal, [signal.SIGABRT])
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
-
-
 class _Grader:
     """One run of a lab's stages."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: Lab, *, is_debugging: bool) -> None:
         self._lab = lab
+        self._is_debugging = is_debugging
         self._files = [ROOT / file.path for file in lab.files]
         self._has_timed_out = False  # If so, later stages are skipped, to stay within a minute.
         self.grade = Grade()
@@ -112,12 +88,12 @@ class _Grader:
 
     def _replay(self, check: Check, first_run: Recording) -> Recording:
         """Repeat a failed check with the code trace, which is too slow to use for every check."""
-        if self._has_timed_out:
+        if self._has_timed_out or self._is_debugging:
             return first_run
-        with redirect_stdout(io.StringIO()):  # The first run has printed the student's output.
-            recording = self._attempt(check, is_traced=True)
+        recording = self._attempt(check, is_traced=True)
+        is_complete = recording.failure and not self._has_timed_out
         self._has_timed_out = False  # A slow trace is not the student's fault.
-        return recording if recording.failure == first_run.failure else first_run
+        return recording if is_complete else first_run
 
     def _run_cluster(self) -> str:
         recording = self._new_recording()
@@ -136,10 +112,10 @@ class _Grader:
         recording = self._new_recording()
         with trace_code(recording, preferred=self._files) if is_traced else nullcontext():
             try:
-                with _time_limit():
+                with nullcontext() if self._is_debugging else limit_check():
                     check.run(recording)
-            except (Exception, SystemExit, _CheckTimeout) as error:  # noqa: BLE001 - it is reported
-                self._has_timed_out = isinstance(error, _CheckTimeout)
+            except (Exception, SystemExit, CheckTimeout) as error:  # noqa: BLE001 - it is reported
+                self._has_timed_out = isinstance(error, CheckTimeout)
                 self._record_failure(recording, check.rule, error)
         if not recording.frames:
             recording.frame("the check ends", {})
@@ -158,12 +134,14 @@ class _Grader:
             problem = f"{type(error).__name__}: {problem}"
             # A wrong return value raises the error in the caller.
             own_frames = own_frames or ([] if isinstance(error, SyntaxError) else frames)
-        lines = [f"Broken rule: {rule}", f"Observed: {problem}", *getattr(error, "__notes__", ())]
+        has_crashed = own_frames and not isinstance(error, AssertionError)
+        heading = "Stopped while checking" if has_crashed else "Broken rule"
+        lines = [f"{heading}: {rule}", f"Observed: {problem}"]
         lines += [
             f"At {Path(frame.filename).name}, line {frame.lineno}, in {frame.name}: {frame.line}"
             for frame in own_frames[-1:]
         ]
-        recording.failure = "\n".join(lines)
+        recording.failure = "\n".join([*lines, *getattr(error, "__notes__", ())])
 
 
 def _has_browser() -> bool:
@@ -176,6 +154,9 @@ def main(number: int) -> int:
     """Grade lab `number`. Return 0 if all stages pass, and 1 otherwise."""
     parser = argparse.ArgumentParser(description="Grade this lab. README.md describes the task.")
     parser.add_argument("--no_browser", action="store_true", help="do not open the failure")
+    parser.add_argument(
+        "--debug", action="store_true", help="show all prints, and set no time limit"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the result to FILE")
     args = parser.parse_args()
     lab = LABS[number - 1]
@@ -184,7 +165,7 @@ def main(number: int) -> int:
     failure_page = ROOT / FAILURE_PAGE
     failure_page.unlink(missing_ok=True)
     print(f"Lab {lab.number}: {lab.title}", flush=True)
-    grader = _Grader(lab)
+    grader = _Grader(lab, is_debugging=args.debug)
     try:
         grader.run()
     except KeyboardInterrupt:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import product
 from random import Random
 from unittest.mock import patch
 
@@ -182,6 +183,23 @@ def _play_randomly(modes: dict[str, tuple[str, ...]], seed: int, recording: Reco
             run.release(Release(client, name))
 
 
+def _check_determinism(recording: Recording) -> None:
+    """Repeat a deadlock that has three cycles. Each prefix changes the hashes of the client IDs."""
+    cycles = set()
+    for prefix in map(str, range(40)):
+        requester, *sharers = (prefix + client for client in _CLIENTS[:4])
+        disk, tape = LockRequest("disk", LockType.SHARED), LockRequest("tape")
+        requests = [
+            (requester, tape),
+            *product(sharers, (disk, tape)),
+            (requester, LockRequest("disk")),
+        ]
+        *_, reply = _Locks().apply(*(Acquire(client, (lock,), 60_000) for client, lock in requests))
+        cycle = reply.cycle if isinstance(reply, Deadlock) else ()
+        cycles.add(tuple(client.removeprefix(prefix) for client in cycle))
+    require(len(cycles) == 1, "the same deadlock was reported with different cycles")
+
+
 def _random_requests(count: int, **modes: tuple[str, ...]) -> list[Check]:
     rule = "A request is rejected, with a valid cycle, exactly if its client would wait forever."
     return [Check(rule, partial(_play_randomly, modes, seed)) for seed in range(count)]
@@ -237,7 +255,7 @@ STAGES = (
                 "cyd disk",
             ),
             _example(
-                "A request also waits for conflicting requests ahead of it in the queue.",
+                "A request also waits for the requests ahead of it in the queue.",
                 "ann disk shared",
                 "bob disk",
                 "cyd tape",
@@ -253,6 +271,10 @@ STAGES = (
                 "bob disk",
             ),
             *_random_requests(100, disk=_EITHER, tape=_EITHER, port=_EITHER),
+            Check(
+                "All nodes must find the same cycle. Sort a set before you iterate over it.",
+                _check_determinism,
+            ),
         ],
     ),
     Stage(
@@ -281,6 +303,19 @@ STAGES = (
                 "cyd disk",
                 "cyd pool 1",
                 "ann disk",
+            ),
+            _example(
+                "Removing one client can let another finish, so repeat the reduction until "
+                "nothing changes.",
+                "ann pool 2",
+                "bob pool 1",
+                "cyd disk",
+                "dan tape",
+                "eve port",
+                "bob tape",
+                "dan port",
+                "ann disk",
+                "cyd pool 1",
             ),
             *_random_requests(200, disk=_EITHER, pool=_PERMITS, seats=_PERMITS),
         ],

@@ -17,25 +17,25 @@ _scripts = Scripts("queue")
 _POINTS = {0: (60, 10), 1: (30, 40), 4: (80, 20)}  # The small ring of the handout.
 
 
-def _walk_example(rule: str, *cases: tuple[int, tuple[int, ...]]) -> Check:
-    """Return a check that places a partition at each point, and expects the given replicas."""
+def _small_hash(partition_point: int, text: str) -> int:
+    """Replace `stable_hash`, in order to build the small ring."""
+    if text.startswith("partition/"):
+        return partition_point
     hashes = {
         f"node/{node}/{number}": point
         for node, points in _POINTS.items()
         for number, point in enumerate(points)
     }
+    require(text in hashes, f"{text!r} was hashed, but the virtual nodes are {list(hashes)}")
+    return hashes[text]
+
+
+def _walk_example(rule: str, *cases: tuple[int, tuple[int, ...]]) -> Check:
+    """Return a check that places a partition at each point, and expects the given replicas."""
     rows = {f"node {node}": {"points": str(sorted(points))} for node, points in _POINTS.items()}
 
     def find_replicas(point: int, copies: int) -> tuple[int, ...]:
-        def small_hash(text: str) -> int:
-            if text.startswith("partition/"):
-                return point
-            require(
-                text in hashes, f"{text!r} was hashed, but the virtual nodes are {list(hashes)}"
-            )
-            return hashes[text]
-
-        with patch.object(ring, "stable_hash", small_hash):
+        with patch.object(ring, "stable_hash", partial(_small_hash, point)):
             return ring.HashRing(list(_POINTS), 2, copies).preference[0]
 
     def check(recording: Recording) -> None:
@@ -46,6 +46,22 @@ def _walk_example(rule: str, *cases: tuple[int, tuple[int, ...]]) -> Check:
             )
 
     return Check(rule, check)
+
+
+def _check_placement(recording: Recording) -> None:
+    with (
+        patch.object(ring, "stable_hash", partial(_small_hash, 0)),
+        patch.object(ring.HashRing, "_walk"),
+    ):
+        expected = [(10, 0), (20, 4), (30, 1), (40, 1), (60, 0), (80, 4)]
+        description = "on the handout's ring, _place_nodes()"
+        expect_call(
+            recording,
+            description,
+            lambda: list(ring.HashRing(list(_POINTS), 2, 1)._points),
+            expected,
+            {},
+        )
 
 
 def _check_growth(recording: Recording) -> None:
@@ -85,11 +101,15 @@ def _quorum_example(rule: str, method: str, *cases: tuple[Quorum, object, object
     return Check(rule, check)
 
 
+def _leadership(player: Any) -> Any:
+    return player.nodes[0].core.replicas[0].leadership
+
+
 def _reply(peer: int, upto: int, **expected: int) -> Callable[[Any], None]:
     """Return a step that gives the leader a reply, and then checks its view of node 1."""
 
     def check(player: Any) -> None:
-        leadership = player.nodes[0].core.replicas[0].leadership
+        leadership = _leadership(player)
         event = f"node {peer} acknowledges record {upto} of {leadership.last}"
         leadership.on_append_reply(peer, AppendReply(0, leadership.epoch, upto, gap=False))
         player.frame(event)
@@ -101,6 +121,24 @@ def _reply(peer: int, upto: int, **expected: int) -> Callable[[Any], None]:
             )
 
     return check
+
+
+def _check_own_write(player: Any) -> None:
+    leadership = _leadership(player)
+    leadership.on_own_write(1)
+    require(
+        leadership.own_match == 1,
+        f"after on_own_write(1) with 2 records, `own_match` is {leadership.own_match}",
+    )
+
+
+def _check_catching_up(player: Any) -> None:
+    leadership = _leadership(player)
+    follower = leadership.followers[1]
+    follower.sent = 0  # As after a timeout.
+    with patch.object(leadership, "send_missing") as send_missing:
+        _reply(1, 1, sent=1)(player)
+    require(send_missing.called, "`sent` is 1 and `last` is 2, but `send_missing` was not called")
 
 
 def _outcome(**outcomes: str) -> list[Any]:
@@ -119,6 +157,7 @@ STAGES = (
     Stage(
         "The ring",
         [
+            Check("Each virtual node has one pair, and the pairs are sorted.", _check_placement),
             _walk_example(
                 "A partition belongs to the next node clockwise.",
                 (5, (0,)),
@@ -187,7 +226,8 @@ STAGES = (
         "Quorum writes",
         [
             *_scripts.existing(
-                "A leader serves once a majority has stored its seal, which is record 0.",
+                "Both functions must commit, also for seq 0. Until then, the partition has no "
+                "serving leader (owner).",
                 "single-node",
                 "three-nodes-bootstrap-a-cluster",
             ),
@@ -198,7 +238,23 @@ STAGES = (
                 "two-nodes-tolerate-no-failure",
             ),
             _scripts.new(
-                "The leader's own write counts only up to `upto`, and can complete a majority.",
+                "The leader's own disk has only the records up to `upto`.",
+                _START,
+                ["hold_sync", 0],
+                ["produce", 0, "a"],
+                ["produce", 0, "b"],
+                _check_own_write,
+            ),
+            _scripts.new(
+                "A reply raises `sent` to `match`, and the leader then sends the records after "
+                "`sent`.",
+                _START,
+                ["produce", 0, "a"],
+                ["produce", 0, "b"],
+                _check_catching_up,
+            ),
+            _scripts.new(
+                "The leader's own write can complete a majority.",
                 _START,
                 ["hold_sync", 0],
                 ["hold_sync", 2],
@@ -263,7 +319,8 @@ STAGES = (
         ],
     ),
     random_faults(
-        "Despite crashes and partitions, no committed message is lost, and the replicas converge.",
+        "Despite crashes and broken links, no committed message is lost, and the replicas "
+        "converge.",
         "queue",
         faults=8,
         five=3,
