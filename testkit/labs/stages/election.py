@@ -118,7 +118,7 @@ STAGES = (
                 init=_LOG,
             ),
             _scripts.new(
-                "A vote binds the node only within the term of that vote.",
+                "A node votes for one candidate per term, and is free again in a later term.",
                 _judge(3, 0, 0, granted=False),
                 _judge(4, 0, 0, granted=True),
                 config=_CLASSIC,
