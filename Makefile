@@ -33,12 +33,13 @@ MYPY = $(LINT_ABSOLUTE) -m mypy --config-file "$(CURDIR)/pyproject.toml" --cache
 ARGUMENTS :=
 ifneq (,$(filter exercise story,$(firstword $(MAKECMDGOALS))))
 ARGUMENTS := $(wordlist 2,9,$(MAKECMDGOALS))
+.PHONY: $(ARGUMENTS)
 $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
 	security pins wheels shell workflows docs test coverage callers sim mutations teeth exercise story bench bench-environment figures \
-	windows start stop demo pictures check
+	windows start stop demo pictures playground check
 
 help: ## Show this list.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -123,9 +124,12 @@ teeth: mutations
 exercise: environment ## Find a deliberate bug: make exercise 7, then "7 check" or "7 solution"; make exercise sheet
 	@.venv/bin/python -m testkit.exercise $(ARGUMENTS)
 
-story: ## Replay a scenario step by step: make story figure-8 [HTML=page.html]; make story lists them.
+story: ## Replay a scenario step by step: make story figure-8 or FILE [HTML=page.html]; make story lists them.
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv "$${SERVICE_REQUIREMENTS[@]}"
-	@.venv/bin/python -m testkit.story $(ARGUMENTS) $(if $(HTML),--html "$(HTML)") $(ARGS)
+	@.venv/bin/python -m testkit.story $(ARGUMENTS) $(if $(FILE),"$(FILE)") $(if $(HTML),--html "$(HTML)") $(ARGS)
+
+playground: ## Drive the four protocols by clicking in a browser: [PORT=8400]
+	@./scripts/playground.sh $(if $(PORT),--port "$(PORT)")
 
 bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
 	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
@@ -159,7 +163,7 @@ stop: ## Stop all clusters, or one: [SERVICE=lock]
 demo: ## Run the walkthrough: [SERVICE=lock]
 	./scripts/demo.sh $(SERVICE)
 
-pictures: full-environment ## Take the screenshots of the dashboards for the manuals: [SERVICE=lock]
+pictures: full-environment ## Take the screenshots for the manuals: [SERVICE=lock] [SERVICE=playground]
 	.venv/bin/python -m testkit.pictures $(SERVICE)
 
 # In `make exercise 7 check`, the word `check` is an argument and must not run anything.

@@ -97,6 +97,9 @@ class Network:
             counts messages dropped by a `DropRule`.
         tap: Optional callback for every message that is sent, lost or delivered. It receives the
             event, the source, the target, the sequence number on the link, and the message.
+        gate: Optional callback that lets a script decide when messages travel. It receives the
+            source, the target, the sequence number and the message. If it returns False, the
+            message stays in flight until the script calls `forward()` or `discard()`.
     """
 
     def __init__(
@@ -111,6 +114,7 @@ class Network:
         self.names = tuple(names)
         self.counters: Counter[str] = Counter()
         self.tap: Callable[[TransitEvent, str, str, int, Any], None] | None = None
+        self.gate: Callable[[str, str, int, Any], bool] | None = None
         self._clock = clock
         self._rng = rng
         self._deliver = deliver
@@ -144,10 +148,12 @@ class Network:
             self.tap("sent", source, target, link.sent, message)
         if self._wire is not None:
             message = self._wire(message)
-        self._schedule_arrival(source, target, link, message)
+        if self.gate is not None and not self.gate(source, target, link.sent, message):
+            return
+        self.forward(source, target, link.sent, message)
         if settings.duplicate and rng.random() < settings.duplicate:
             counters["duplicated"] += 1
-            self._schedule_arrival(source, target, link, message)
+            self.forward(source, target, link.sent, message)
 
     def _record_loss(
         self, reason: str, source: str, target: str, sequence_number: int, message: Any
@@ -156,7 +162,13 @@ class Network:
         if self.tap is not None:
             self.tap("lost", source, target, sequence_number, message)
 
-    def _schedule_arrival(self, source: str, target: str, link: _Link, message: Any) -> None:
+    def discard(self, source: str, target: str, sequence_number: int, message: Any) -> None:
+        """Drop a message that `gate` has stopped."""
+        self._record_loss("targeted", source, target, sequence_number, message)
+
+    def forward(self, source: str, target: str, sequence_number: int, message: Any) -> None:
+        """Schedule the arrival of a message that is in flight."""
+        link = self._links[source, target]
         settings, rng = link.settings, self._rng
         low, high = settings.delay_ms
         if settings.slow and rng.random() < settings.slow:
@@ -165,7 +177,9 @@ class Network:
         if settings.fifo:
             arrival_us = max(arrival_us, link.last_arrival_us)
             link.last_arrival_us = arrival_us
-        self._clock.call_at(arrival_us, self._arrive, source, target, link, link.sent, message)
+        self._clock.call_at(
+            arrival_us, self._arrive, source, target, link, sequence_number, message
+        )
 
     def _arrive(
         self, source: str, target: str, link: _Link, sequence_number: int, message: Any

@@ -216,7 +216,7 @@ class Recording:
         if not self._caption:
             self.frames = []
             self.client_messages = []
-            self.arrows = list(self._in_flight_arrows.values())
+            self.arrows = self.arrows_in_flight
             self.is_truncated = False
             for arrow in self.arrows:
                 arrow.sent = 0
@@ -243,6 +243,11 @@ class Recording:
             return
         code = self.tracer.finish_step(kind) if self.tracer else None
         self.frames.append(Frame(self._caption, event, clock, notes, rows, code))
+
+    @property
+    def arrows_in_flight(self) -> list[Arrow]:
+        """The arrows of the messages that are in flight now, oldest first."""
+        return list(self._in_flight_arrows.values())
 
     @property
     def columns(self) -> list[str]:

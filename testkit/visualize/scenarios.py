@@ -11,19 +11,25 @@ import argparse
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from testkit.sim.loading import load
+from testkit.sim.loading import ROOT, SERVICES, load
 from testkit.visualize import options
 from testkit.visualize.recording import Recording
 
 Scenario = dict[str, Any]
+MAX_STORY_FRAMES: Final = 20_000  # A story from the playground can be long.
+
+
+def runner_directory(service: str) -> Path:
+    """Return the directory of the scenario runner of a service, such as "lock"."""
+    return ROOT / SERVICES[service] / "tests" / "scenarios"
 
 
 def read(path: Path) -> list[Scenario]:
     """Return the scenarios in a JSON file, or raise ValueError if the file is invalid."""
     try:
-        document = json.loads(path.read_text(encoding="utf-8-sig"))
+        document = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"{path}: {error}") from error
     scenarios = document if isinstance(document, list) else [document]

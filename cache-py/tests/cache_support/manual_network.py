@@ -30,7 +30,7 @@ class _ManualNode(StepExecutor):
         super().commit(step)
 
     def send(self, target: str, message: Message) -> None:
-        self._network.in_flight.setdefault((self.name, target), []).append(message)
+        self._network.post(self.name, target, message)
 
     def respond(self, token: int, response: Response) -> None:
         assert (self.name, token) not in self._network.responses, "duplicate response"
@@ -76,12 +76,8 @@ class ManualNetwork:
         """The records in each node's main memory."""
         return {name: disk.records for name, disk in self._disks.items()}
 
-    def start(self, name: str, epoch: int) -> Machine:
-        """Start or restart node `name`, restoring the outcomes of earlier writes from its log.
-
-        `epoch` counts the node's starts. After a restart, the node waits for its old leases.
-        """
-        settings = Settings(
+    def settings(self, name: str) -> Settings:
+        return Settings(
             name,
             self.capacity,
             LEASE_MS,
@@ -90,6 +86,13 @@ class ManualNetwork:
             policy=self.policy,
             capacity_bytes=self.capacity_bytes,
         )
+
+    def start(self, name: str, epoch: int) -> Machine:
+        """Start or restart node `name`, restoring the outcomes of earlier writes from its log.
+
+        `epoch` counts the node's starts. After a restart, the node waits for its old leases.
+        """
+        settings = self.settings(name)
         disk = self._disks[name]
         machine = self.machines[name] = start_machine(settings, disk, self.now_ms, epoch)
         self._nodes[name] = _ManualNode(self, machine, disk)
@@ -131,6 +134,10 @@ class ManualNetwork:
     def execute(self, name: str, step: Step) -> None:
         """Execute the effects of a step of machine `name`."""
         self._nodes[name].execute(step)
+
+    def post(self, source: str, target: str, message: Message) -> None:
+        """Put a message in flight."""
+        self.in_flight.setdefault((source, target), []).append(message)
 
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
         """Deliver and return the oldest message in flight, or the oldest of type `kind`."""

@@ -20,12 +20,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
 from cache_support.invariants import check_cluster, check_machine
-from cache_support.manual_network import ManualNetwork
+from cache_support.scripted_network import ScriptedNetwork, is_heartbeat
 from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 
 HERE = Path(__file__).resolve().parent
 Scenario = dict[str, Any]
+TICK_MS = 50
+MAX_TIMEOUT_MS = 5_000  # Longer than every timer of the protocol.
 
 
 def _class_name(kind: str) -> str:
@@ -45,19 +47,32 @@ class Player:
     """
 
     def __init__(
-        self, scenario: Scenario, network_class: type[ManualNetwork] = ManualNetwork
+        self, scenario: Scenario, network_class: type[ScriptedNetwork] = ScriptedNetwork
     ) -> None:
         config = scenario.get("config", {})
-        self._net = network_class(*config.get("nodes", "abc"), capacity=config.get("capacity", 4))
+        self._net = network_class(
+            *config.get("nodes", "abc"),
+            capacity=config.get("capacity", 4),
+            copies=config.get("copies", 1),
+        )
+        self._auto_heartbeats = config.get("auto_heartbeats", False)
         self._keys: dict[str, str] = {}
         for index, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
             self._keys[name] = self._net.key_with_home(home, index)
         self._calls: dict[str, tuple[str, int]] = {}  # Label -> (node, token).
-        self._epochs = dict.fromkeys(self._net.names, 1)
 
     def step(self, verb: str, *args: Any) -> None:
         """Execute one step, and then check every invariant."""
         getattr(self, "_" + verb)(*args)
+        self.after_action(verb, *args)
+        if self._auto_heartbeats:
+            self._net.deliver_heartbeats()
+        self.check()
+
+    def after_action(self, verb: str, *args: Any) -> None:
+        """Do nothing. The visualizer records the step here."""
+
+    def check(self) -> None:
         for machine in self._net.machines.values():
             check_machine(machine)
             assert machine.counts.ignored == 0, "an event is missing from the tables"
@@ -107,6 +122,46 @@ class Player:
         """Advance time by `ms` without delivering any message."""
         self._net.advance(ms)
 
+    def _wait(self, ms: int) -> None:
+        """Advance time in ticks, and deliver all messages after each tick."""
+        for _ in range(0, ms, TICK_MS):
+            self.tick()
+            self._net.deliver_all()
+            self.check()
+
+    def _timeout(self) -> None:
+        """Advance time until a timer has an effect. Only heartbeats are delivered meanwhile."""
+        before = self.summarize()
+        for _ in range(0, MAX_TIMEOUT_MS, TICK_MS):
+            self.tick()
+            self._net.deliver_heartbeats()
+            self.check()
+            if self.summarize() != before:
+                return
+
+    def tick(self) -> None:
+        self._net.advance(TICK_MS)
+
+    def summarize(self) -> object:
+        """Return a value that changes with each new message, response or state of a line."""
+        net = self._net
+        messages = [message for queue in net.in_flight.values() for message in queue]
+        lines = [line for machine in net.machines.values() for line in machine.cache.lines.values()]
+        return (
+            sum(not is_heartbeat(message) for message in messages),
+            len(net.responses),
+            [(line.state, line.is_valid(net.now_ms)) for line in lines],
+        )
+
+    def _cut(self, first: str, second: str) -> None:
+        self._net.cut(first, second)
+
+    def _heal(self, first: str, second: str) -> None:
+        self._net.heal(first, second)
+
+    def _crash(self, node: str) -> None:
+        self._net.crash(node)
+
     def _evict(self, node: str) -> None:
         step = self._net.step()
         self._net.machines[node].cache.evict_lines(step, 1)
@@ -116,13 +171,7 @@ class Player:
         # Calls from before the restart never complete, and the restarted node reuses their tokens,
         # so forget them.
         self._calls = {call: handle for call, handle in self._calls.items() if handle[0] != node}
-        self._net.responses = {
-            handle: response
-            for handle, response in self._net.responses.items()
-            if handle[0] != node
-        }
-        self._epochs[node] += 1
-        self._net.start(node, self._epochs[node])
+        self._net.restart(node)
 
     def _take(self, source: str, target: str, kind: str) -> Any:
         """Remove and return the oldest message of type `kind` from `source` to `target`."""
@@ -140,6 +189,12 @@ class Player:
             for key, state in lines.items():
                 actual = self._net.state(node, self._keys[key])
                 assert actual == state, f"{key} is {actual} on {node}, not {state}"
+
+    def _holders(self, key: str, *nodes: str) -> None:
+        """Assert that every running node regards `nodes` as the home and the backup of `key`."""
+        for name, machine in self._net.machines.items():
+            actual = machine.replication.placement.holders(self._keys[key])
+            assert actual == nodes, f"the holders of {key} are {actual} on {name}"
 
     def _answered(self, call: str, expected: dict[str, Any]) -> None:
         """Assert that `call` has a response with the `expected` fields."""

@@ -16,6 +16,7 @@ from testkit.visualize import Identity, Message, Recording, Row, observer
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
+observer(runner.Player.summarize)
 
 # The description of each step that produces a frame. Deliveries get one frame per message, and
 # assertions get none.
@@ -29,7 +30,10 @@ EVENTS = {
     "duplicate": "the network duplicates a message from {} to {}",
     "pass": "{} ms pass without any delivery",
     "evict": "{} evicts its least recently used line",
-    "restart": "{} crashes and restarts",
+    "restart": "{} restarts from its log",
+    "crash": "{} crashes",
+    "cut": "the link between {} and {} is cut",
+    "heal": "the link between {} and {} is restored",
 }
 # The label of each step that is a client's request.
 REQUESTS = {
@@ -41,10 +45,16 @@ REQUESTS = {
 }
 
 
-class ObservedNetwork(runner.ManualNetwork):
-    """A network that calls `received` after each delivery."""
+class ObservedNetwork(runner.ScriptedNetwork):
+    """A network that calls `received` after each delivery, and `lost` for each loss."""
 
     received: Callable[[str, str, Any], None]
+    lost: Callable[[str, str, Any], None]
+
+    def post(self, source: str, target: str, message: Any) -> None:
+        if not self.can_reach(source, target):
+            self.lost(source, target, message)
+        super().post(source, target, message)
 
     def receive(self, source: str, target: str, message: Any) -> None:
         super().receive(source, target, message)
@@ -57,19 +67,26 @@ class RecordedPlayer(runner.Player):
     def __init__(self, scenario: Any, recording: Recording) -> None:
         super().__init__(scenario, ObservedNetwork)
         self._net.received = self.received
+        self._net.lost = self.lost
         self.recording = recording
         self.key_labels = {key: name for name, key in self._keys.items()}
         self.reported_calls: set[str] = set()
         self.frame("the nodes start")
 
-    def step(self, verb: str, *args: Any) -> None:
-        super().step(verb, *args)
+    def after_action(self, verb: str, *args: Any) -> None:
         if verb in REQUESTS:
             self.recording.request(args[0], REQUESTS[verb].format(*args))
         if verb == "say":
-            self.recording.add_caption(str(args[0]), self.rows())
+            self.recording.add_caption(str(args[0]), self.rows(), self.clock())
         elif verb in EVENTS:
             self.frame(EVENTS[verb].format(*args))
+
+    def tick(self) -> None:
+        super().tick()
+        self.frame("time passes", minor=True)
+
+    def lost(self, source: str, target: str, message: Any) -> None:
+        self.recording.lost(object(), self.describe(source, target, message))
 
     def describe(self, source: str, target: str, message: Any) -> Message:
         return view.described(source, target, message, self.key_labels)
@@ -107,14 +124,28 @@ class RecordedPlayer(runner.Player):
                 for source, target, message in in_flight
             }
         )
-        self.recording.frame(event, self.rows(), minor=minor)
+        self.recording.frame(event, self.rows(), self.clock(), minor=minor)
 
     def rows(self) -> dict[str, Row]:
         """Render the current state of every node, by name."""
+        return {name: self.row(name) for name in self._net.names}
+
+    def row(self, name: str) -> Row:
         net = self._net
-        return {
-            name: view.row(net.machines[name], self.key_labels, net.now_ms) for name in net.names
-        }
+        machine = net.machines.get(name)
+        first_key, first_label = next(iter(self.key_labels.items()))
+        if machine is None:
+            row = {"state" if net.copies > 1 else f"line {first_label}": "down"}
+        else:
+            row = view.row(machine, self.key_labels, net.now_ms)
+            if net.copies > 1:
+                row = view.replication_row(machine, first_key, net.memory[name], net.now_ms) | row
+        if unreachable := [peer for peer in net.names if frozenset((name, peer)) in net.cuts]:
+            row["cannot reach"] = " ".join(unreachable)
+        return row
+
+    def clock(self) -> str:
+        return f"{self._net.now_ms:.0f} ms"
 
 
 def record(scenario: Any, recording: Recording) -> str:

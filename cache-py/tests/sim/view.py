@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cache_support.scripted_network import is_heartbeat
 from mesi_cache import explain
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import Fetch, GetM, Grant, Hello, OwnerWrite, Renew, RenewAck
+from mesi_cache.core.messages import Fetch, GetM, Grant, OwnerWrite, Relay, Replicate
+from mesi_cache.core.records import Record
+from mesi_cache.core.replication.messages import Accept, Accepted, Prepare, Promise, ViewChosen
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
@@ -65,6 +68,26 @@ def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
     return {**lines, "directory": "; ".join(directory)}
 
 
+def replication_row(
+    machine: Machine, key: str, records: Mapping[str, Record], now_ms: float
+) -> Row:
+    """Render a node's role for `key` in a cluster with backups, and the value that it stores."""
+    name = machine.settings.me
+    holders, learners = machine.replication.placement.roles(key)
+    if name == holders[0]:
+        is_serving = machine.can_serve_as_home(now_ms)
+        role = Box("home", 3) if is_serving else Box("home, waiting", 6, solid=False)
+    elif name in holders:
+        role = Box("backup", 5)
+    else:
+        role = Box("learner", 2) if name in learners else Box("cache only")
+    return {
+        "state": (role,),
+        "view": str(machine.replication.view.number),
+        "stored": _format_value(records[key].value) if key in records else "",
+    }
+
+
 def node_row(node: Any) -> Row:
     """Render a simulated node."""
     machine = node.machine
@@ -84,13 +107,27 @@ def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -
             detail = f"{key}, to {type(payload.operation).__name__.lower()}"
         case Fetch():
             detail = f"{key}, keep {'a shared copy' if payload.keep else 'no copy'}"
+        case Relay(message=relayed):
+            detail = described(source, target, relayed, keys).label
+        case Replicate(entries=entries):
+            detail = ", ".join(
+                f"{keys.get(entry.key, entry.key)} = {_format_value(entry.record.value)}"
+                for entry in entries
+                if entry.record
+            )
+        case Prepare() | Promise() | Accepted():
+            round_number, proposer = payload.ballot
+            detail = f"view {payload.view_number}, ballot {round_number} of {proposer}"
+        case Accept(view=view) | ViewChosen(view=view):
+            detail = f"view {view.number} with {' '.join(view.running)}"
+        case _ if hasattr(payload, "view_number"):
+            detail = f"view {payload.view_number}"
         case _:
-            detail = key or format_fields(payload, "request_id")
-    is_routine = isinstance(payload, Hello | Renew) or (
-        isinstance(payload, RenewAck) and not payload.pending
-    )
+            detail = key or format_fields(
+                payload, "request_id", "members_version", "incarnation", "sent_ms"
+            )
     kind = type(payload).__name__
-    return Message(source, target, kind, detail, is_routine, label=f"{kind} {detail}")
+    return Message(source, target, kind, detail, is_heartbeat(payload), label=f"{kind} {detail}")
 
 
 def message(source: str, target: str, sent: tuple[int, Any]) -> Message:

@@ -159,6 +159,11 @@ class Player:
         if link:
             self.cluster.deliver_message(link.pop())
 
+    def drop_one(self, source: int, target: int) -> None:
+        link = self.cluster.link(source, target)
+        if link:
+            link.popleft()
+
     def duplicate(self, source: int, target: int) -> None:
         link = self.cluster.link(source, target)
         if link:
@@ -275,6 +280,7 @@ STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
         lambda player, source, target: player.cluster.link(source, target).clear(),
         (int, int),
     ),
+    "drop_one": (Player.drop_one, (int, int)),
     "duplicate": (Player.duplicate, (int, int)),
     "cut": (lambda player, first, second: player.cluster.cut(first, second), (int, int)),
     "heal": (lambda player, first, second: player.cluster.heal(first, second), (int, int)),

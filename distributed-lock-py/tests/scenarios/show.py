@@ -23,6 +23,7 @@ STEP_CAPTIONS = {
     "tick": "node{}'s clock advances by {}",
     "propose": "a client sends node{} the command {!r}",
     "drop": "the network drops the messages from node{} to node{}",
+    "drop_one": "the network drops a message from node{} to node{}",
     "duplicate": "the network duplicates a message from node{} to node{}",
     "cut": "the link between node{} and node{} is cut",
     "heal": "the link between node{} and node{} is restored",
@@ -96,6 +97,9 @@ class RecordedCluster(ScriptedCluster):
             if core.commit_index >= index and core.entry_term(index) == term:
                 self.proposals.remove((node_id, term, index))
                 self.recording.response(node_name(node_id), "committed")
+                self.recording.note(
+                    f"{node_name(node_id)} responds to its client: entry {index} is committed"
+                )
         self.recording.in_flight(
             {
                 Identity(message): describe(message)
@@ -140,6 +144,12 @@ class RecordedPlayer(runner.Player):
             node = self.cluster.nodes[node_id]
             if node.running and node.core.role is raft.Role.LEADER:
                 self.cluster.proposals.append((node_id, node.core.term, node.core.last_index))
+            elif node.running:
+                self.recording.note(
+                    f"{node_name(node_id)} is not the leader, so it appends nothing"
+                )
+        elif action == "crash":  # The node's clients lose their connections.
+            self.cluster.proposals = [item for item in self.cluster.proposals if item[0] != args[0]]
         if action == "say":
             self.recording.add_caption(args[0], self.cluster.rows())
         elif action in STEP_CAPTIONS:

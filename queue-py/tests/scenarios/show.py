@@ -35,7 +35,7 @@ HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 
-for function in (Steps.check, Steps.expect, replay):
+for function in (Steps.check, Steps.expect, Steps.summarize, replay):
     observer(function)
 
 # Captions for steps. {0} and {1} are the nodes that the step names. The remaining steps only
@@ -46,6 +46,9 @@ CAPTIONS = {
     "drop": "the network drops the messages from {0} to {1}",
     "cut": "the link from {0} to {1} breaks",
     "heal": "the link from {0} to {1} is restored",
+    "drop_one": "the network drops a message from {0} to {1}",
+    "cut_both": "the link between {0} and {1} is cut",
+    "heal_both": "the link between {0} and {1} is restored",
     "isolate": "{0} is cut off",
     "heal_all": "all links are restored",
     "crash": "{0} loses power",
@@ -82,8 +85,7 @@ class RecordedSteps(Steps):
         super().__init__(config)
         self.frame("the nodes start")
 
-    def step(self, verb: str, *arguments: Any) -> None:
-        super().step(verb, *arguments)
+    def after_action(self, verb: str, *arguments: Any) -> None:
         if verb in CAPTIONS:
             nodes = [node_name(item) for item in arguments if isinstance(item, int)]
             texts = ", ".join(repr(item) for item in arguments if isinstance(item, str))

@@ -17,7 +17,7 @@ from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
     "A partition's leader (its owner) serves only while a majority renews its lease. An epoch is "
-    "one term of one leader. Heartbeats are hidden unless --heartbeats is given."
+    "one term of one leader. Heartbeats are hidden by default."
 )
 
 

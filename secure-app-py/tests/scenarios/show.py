@@ -3,12 +3,24 @@
 The invariants of the simulation are checked after every event. A story has these steps:
 
     say TEXT          Show a caption.
-    wait MS           Run the simulation. No other step advances the time.
+    wait MS           Run the simulation, and deliver all messages.
     write NODE TEXT   Send a write to a node.
     crash NODE        Cut the node's power.
     restart NODE      Start the node from its disk.
+    cut NODE NODE     Cut a link in both directions. It loses its messages.
+    heal NODE NODE    Restore a link.
     expect OBJECT     Check `serving`, the list of nodes that serve as the primary, and `writes`,
                       the visible writes of each named node.
+
+With `"config": {"manual": true}`, a message stays in flight until a step delivers it. Heartbeats
+arrive by themselves, unless they are queued behind another message. Each step then takes a few
+milliseconds, in which the disks finish their syncs. These steps control the messages:
+
+    deliver FROM TO   Deliver the oldest message.
+    drop FROM TO      Drop the oldest message. Between A and B, the gap blocks the connection until
+                      the receiver resets it.
+    flow              Deliver messages until none is in flight.
+    timeout           Advance the time until a timer has an effect, for at most 5 s.
 """
 
 from __future__ import annotations
@@ -27,23 +39,39 @@ from secure_store.core.replication.messages import (
 )
 from secure_store.core.replication.witness import Claim, Inquire, Outcome, Renew, Verdict
 from store_support.sim_failover import WitnessHarness
-from store_support.sim_node import SimNode
+from store_support.sim_gate import Gate
+from store_support.sim_node import TICK_MS, SimNode
 from store_support.sim_streams import Reset, Syn, wire
 from store_support.sim_witness import WITNESS
 from testkit.sim import PERFECT, DiskSettings, World
 from testkit.sim.loading import load
-from testkit.visualize import Message, Recording, observer
+from testkit.visualize import Box, Message, Recording, Row, observer
 from testkit.visualize.simulation import Recorder
 
 view = load(str(Path(__file__).resolve().parents[1] / "sim" / "view.py"))
 STEADY_DISK = DiskSettings(sync_ms=(1.0, 1.0), slow=0.0, atomic=True)
+SETTLE_MS = 5  # Enough for several syncs in a row.
+MAX_TIMEOUT_MS = 5_000  # Longer than a lease.
 
 
 class StoryView:
     """A view that labels the messages, and treats leases and connection setup as routine."""
 
     LEGEND = view.LEGEND
-    node_row = staticmethod(view.node_row)
+
+    def __init__(self, harness: WitnessHarness) -> None:
+        self.harness = harness
+
+    @observer
+    def node_row(self, node: Any) -> Row:
+        row = view.node_row(node)
+        if (
+            isinstance(node, SimNode)
+            and node.state.is_primary
+            and not self.harness.is_serving(node)
+        ):
+            row["state"] = (Box("primary, not serving", 6, solid=False),)
+        return row
 
     def message(self, source: str, target: str, packet: Any) -> Message:
         message = view.message(source, target, packet)
@@ -88,7 +116,9 @@ class RecordedHarness(WitnessHarness):
 class Player:
     """A simulation with constant delays, whose only faults and writes are those of the story."""
 
-    def __init__(self, recording: Recording) -> None:
+    def __init__(self, recording: Recording, *, manual: bool = False) -> None:
+        self.is_manual = manual
+        self.response_count = 0
         self.recording = recording
         self.world: World[SimNode] = World(
             0,
@@ -100,7 +130,9 @@ class Player:
             wire=wire,
         )
         self.harness = RecordedHarness(self.world, recording)
-        self.recorder = Recorder(recording, StoryView(), from_ms=0)
+        story_view = StoryView(self.harness)
+        self.recorder = Recorder(recording, story_view, from_ms=0)
+        self.gate = Gate(self.world, lambda *sent: story_view.message(*sent).routine)
         self.recorder.begin(self.world)
         self.world.start_all()
 
@@ -110,14 +142,34 @@ class Player:
             case ["say", caption]:
                 self.recording.add_caption(caption, self.recorder.rows(), self.recorder.clock())
             case ["wait", duration_ms]:
-                until_us = world.clock.now_us + duration_ms * 1000
-                while world.clock.step(until_us):
-                    self.recorder.after_step()
+                self.gate.open()
+                self.run(duration_ms)
+            case ["timeout"]:
+                self.run_until_timeout()
+            case ["flow"]:
+                while self.gate.count_messages():
+                    self.gate.open()
+                    self.settle()
+            case ["deliver", source, target]:
+                self.gate.deliver(source, target)
+            case ["drop", source, target]:
+                self.gate.drop(source, target)
+                self.frame(f"the network drops a message from {source} to {target}")
+            case ["cut", first, second]:
+                world.network.cut(first, second)
+                self.gate.drop_undeliverable()
+                self.frame(f"the link between {first} and {second} is cut")
+            case ["heal", first, second]:
+                world.network.heal(first, second)
+                self.frame(f"the link between {first} and {second} is restored")
             case ["write", name, text]:
                 self.recording.request(name, f"write {text}")
-                world.submit(name, lambda node: node.submit(text.encode(), world.promise()))
+                reply = world.promise()
+                reply.on_done(lambda response: self.on_response(text, response[0]))
+                world.submit(name, lambda node: self.submit(node, text, reply))
             case ["crash", name]:
                 world.crash(name, power=True, silent=True)
+                self.gate.drop_undeliverable()
                 self.recorder.after_step()
             case ["restart", name]:
                 world.start(name)
@@ -126,6 +178,40 @@ class Player:
                 self.expect(**expected)
             case _:
                 raise ValueError(f"unknown step {step}")
+        if self.is_manual:
+            self.settle()
+
+    def submit(self, node: SimNode, text: str, reply: Any) -> None:
+        self.recording.note(f"a client sends {node.host.name} the write {text!r}")
+        node.submit(text.encode(), reply)
+
+    def on_response(self, text: str, outcome: str) -> None:
+        self.response_count += 1
+        if outcome != "ok":  # The harness records the acknowledged writes.
+            self.recording.note(f"the response to {text!r}: {outcome.replace('_', ' ')}")
+
+    def frame(self, event: str) -> None:
+        self.recording.frame(event, self.recorder.rows(), self.recorder.clock())
+
+    def run(self, duration_ms: int) -> None:
+        until_us = self.world.clock.now_us + duration_ms * 1000
+        while self.world.clock.step(until_us):
+            self.recorder.after_step()
+
+    def settle(self) -> None:
+        """Let the disks and the released messages finish, and keep new messages in flight."""
+        self.gate.is_open = False
+        self.run(SETTLE_MS)
+
+    def run_until_timeout(self) -> None:
+        def summarize() -> object:
+            return self.gate.count_messages(), self.response_count, self.recorder.rows()
+
+        before = summarize()
+        for _ in range(0, MAX_TIMEOUT_MS, TICK_MS):
+            self.run(TICK_MS)
+            if summarize() != before:
+                return
 
     @observer
     def expect(
@@ -143,7 +229,7 @@ class Player:
 def record(scenario: dict[str, Any], recording: Recording) -> str | None:
     """Run a story into `recording`, and return the reason if it failed."""
     recording.legend = StoryView.LEGEND
-    player = Player(recording)
+    player = Player(recording, **scenario.get("config", {}))
     for number, step in enumerate(scenario["steps"], 1):
         try:
             player.play(step)

@@ -74,6 +74,7 @@ class Cluster:
         self.initial_nodes = int(config.get("founders", self.node_count))
         self.uses_ring = bool(config.get("ring", self.initial_nodes < self.node_count))
         self.copies = int(config.get("copies", COPIES))
+        self.auto_heartbeats = bool(config.get("auto_heartbeats", False))
         self.rings: dict[int, Membership] = {}
         self.majority_bootstrap_ms = int(
             config.get("founding_ms", NEVER_MS if self.uses_ring else 3_000)

@@ -6,6 +6,8 @@ from typing import Any
 
 from message_queue.core.messages import (
     Frame,
+    Heartbeat,
+    HeartbeatReply,
 )
 from message_queue.core.replication import (
     Accepted,
@@ -25,6 +27,12 @@ from queue_support.scenarios.cluster import (
     replay,
 )
 
+MAX_TIMEOUT_MS = 2_000  # Longer than a lease and the delay of an election.
+
+
+def _has_only_heartbeats(frame: Frame) -> bool:
+    return all(isinstance(message, Heartbeat | HeartbeatReply) for message in frame.messages)
+
 
 class Steps(Cluster):
     """A cluster with one method for each kind of step."""
@@ -32,6 +40,12 @@ class Steps(Cluster):
     def step(self, verb: str, *arguments: Any) -> None:
         """Run the step named `verb`, which must be in `STEPS`."""
         getattr(self, verb)(*arguments)
+        self.after_action(verb, *arguments)
+        if self.auto_heartbeats:
+            self._deliver_heartbeats()
+
+    def after_action(self, verb: str, *arguments: Any) -> None:
+        """Do nothing. The visualizer records the step here."""
 
     def say(self, caption: str) -> None:
         """Show a caption. This has no effect on the cluster."""
@@ -69,6 +83,18 @@ class Steps(Cluster):
         """Discard all frames from `sender` to `receiver`."""
         self.links[sender, receiver].clear()
 
+    def drop_one(self, sender: int, receiver: int) -> None:
+        """Discard the oldest frame from `sender` to `receiver`."""
+        if self.links[sender, receiver]:
+            self.links[sender, receiver].popleft()
+
+    def _deliver_heartbeats(self) -> None:
+        """Deliver every frame of heartbeats that is not queued behind another kind of frame."""
+        while links := [
+            link for link, queue in self.links.items() if queue and _has_only_heartbeats(queue[0])
+        ]:
+            self.deliver_one(*links[0])
+
     def _arrive(self, sender: int, receiver: int, frame: Frame) -> None:
         core = self.nodes[receiver].core
         if core is not None:
@@ -80,11 +106,32 @@ class Steps(Cluster):
         """Advance time in ticks, and deliver all frames after each tick."""
         until_ms = self.now_ms + ms
         while self.now_ms < until_ms:
-            self.now_ms += STEP_MS
-            for i in range(self.node_count):
-                self.tick(i)
+            self._tick_all()
             self.settle()
             self.check()
+
+    def timeout(self) -> None:
+        """Advance time until a timer has an effect. Only heartbeats are delivered meanwhile."""
+        before = self.summarize()
+        for _ in range(0, MAX_TIMEOUT_MS, STEP_MS):
+            self._tick_all()
+            self._deliver_heartbeats()
+            self.check()
+            if self.summarize() != before:
+                return
+
+    def _tick_all(self) -> None:
+        self.now_ms += STEP_MS
+        for i in range(self.node_count):
+            self.tick(i)
+
+    def summarize(self) -> object:
+        """Return a value that changes with each new frame, response or serving leader."""
+        return (
+            sum(not _has_only_heartbeats(frame) for link in self.links.values() for frame in link),
+            len(self.pending),
+            [node.core and node.core.may_serve(PARTITION, self.now_ms) for node in self.nodes],
+        )
 
     def sleep(self, ms: int) -> None:
         """Advance time while all nodes are paused."""
@@ -114,12 +161,20 @@ class Steps(Cluster):
         """Restore the link from `sender` to `receiver`."""
         self.cuts.discard((sender, receiver))
 
+    def cut_both(self, i: int, j: int) -> None:
+        """Break the links between two nodes in both directions."""
+        self.cut(i, j)
+        self.cut(j, i)
+
+    def heal_both(self, i: int, j: int) -> None:
+        """Restore the links between two nodes in both directions."""
+        self.cuts -= {(i, j), (j, i)}
+
     def isolate(self, i: int) -> None:
         """Break all links to and from node `i`."""
         for j in range(self.node_count):
             if j != i:
-                self.cut(i, j)
-                self.cut(j, i)
+                self.cut_both(i, j)
 
     def heal_all(self) -> None:
         """Restore all links."""
@@ -280,5 +335,5 @@ STEPS = {
     *("sync", "hold_sync", "release_sync", "deliver", "deliver_one", "deliver_last", "duplicate"),
     *("drop", "wait", "sleep", "tick", "settle", "cut", "heal", "isolate", "heal_all", "crash"),
     *("restart", "wipe", "corrupt", "produce", "ack", "stop", "damage", "expect"),
-    *("join", "leave", "forget_ring", "say"),
+    *("join", "leave", "forget_ring", "say", "drop_one", "timeout", "cut_both", "heal_both"),
 }

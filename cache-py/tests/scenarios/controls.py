@@ -1,0 +1,48 @@
+"""The playground's controls for one key of the cache. See `testkit.playground`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from testkit.playground.protocol import Protocol, Step, next_number
+from testkit.sim.loading import load
+from testkit.visualize import Recording, Row
+
+show = load(str(Path(__file__).with_name("show.py")))
+NODES = ["nodeA", "home", "nodeB"]
+
+
+def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], None]:
+    recording.legend = show.view.LEGEND
+    player = show.RecordedPlayer(scenario, recording)
+    return lambda step: player.step(*step)
+
+
+def node_steps(node: str, row: Row, steps: list[Step]) -> dict[str, Step]:
+    value = next_number(steps, "write")
+    return {
+        "Read": ["read", node, "x", f"r{next_number(steps, 'read')}"],
+        "Write": ["write", node, "x", value, f"w{value}"],
+    }
+
+
+PROTOCOL = Protocol(
+    title="Cache",
+    hint=(
+        "Read x at nodeA and at nodeB, and deliver the messages. Then cut the link between nodeB "
+        "and the home, write at nodeA, and fire timeouts. When may the write complete?"
+    ),
+    scenario={
+        "config": {"nodes": NODES, "auto_heartbeats": True},
+        "keys": {"x": "home"},
+        "steps": [["write", "home", "x", 0, "w0"], ["evict", "home"], ["flow"]],
+    },
+    start=start,
+    nodes={node: node for node in NODES},
+    link_verbs={"deliver": "deliver", "drop": "drop", "cut": "cut", "heal": "heal"},
+    deliver_all=["flow"],
+    time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
+    node_steps=node_steps,
+)

@@ -1,0 +1,54 @@
+"""The playground's controls for one partition of the queue. See `testkit.playground`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from testkit.playground.protocol import Protocol, Step, next_number
+from testkit.sim.loading import load
+from testkit.visualize import Recording, Row
+
+show = load(str(Path(__file__).with_name("show.py")))
+
+
+def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], None]:
+    recording.legend = show.view.LEGEND
+    cluster = show.RecordedSteps(scenario["config"], recording)
+
+    def play(step: Step) -> None:
+        cluster.step(*step)
+        cluster.check()
+
+    return play
+
+
+def node_steps(node: int, row: Row, steps: list[Step]) -> dict[str, Step]:
+    produce = {"Produce": ["produce", node, f"m{next_number(steps, 'produce')}"]}
+    # A consumer can have received only a committed message.
+    committed = [box.text for box in row["messages"] if box.solid]
+    if committed:
+        return {f"Ack {committed[0]}": ["ack", node, committed[0]]} | produce
+    return produce
+
+
+PROTOCOL = Protocol(
+    title="Queue",
+    hint=(
+        "Click the leader's Produce, and deliver messages until the producer has its response. "
+        "Then crash the leader and fire a timeout. Does the new leader have the message?"
+    ),
+    scenario={"config": {"auto_heartbeats": True}, "steps": [["wait", 500]]},
+    start=start,
+    nodes={show.node_name(node): node for node in range(3)},
+    link_verbs={
+        "deliver": "deliver_one",
+        "drop": "drop_one",
+        "cut": "cut_both",
+        "heal": "heal_both",
+    },
+    deliver_all=["settle"],
+    time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
+    node_steps=node_steps,
+)

@@ -1,0 +1,40 @@
+"""The playground's controls for the store's pair and its witness. See `testkit.playground`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from testkit.playground.protocol import Protocol, Step, next_number
+from testkit.sim.loading import load
+from testkit.visualize import Recording, Row
+
+show = load(str(Path(__file__).with_name("show.py")))
+
+
+def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], None]:
+    recording.legend = show.view.LEGEND
+    return show.Player(recording, **scenario["config"]).play
+
+
+def node_steps(node: str, row: Row, steps: list[Step]) -> dict[str, Step]:
+    if node == show.WITNESS:
+        return {}
+    return {"Write": ["write", node, f"x = {next_number(steps, 'write')}"]}
+
+
+PROTOCOL = Protocol(
+    title="Secure store",
+    hint=(
+        "Write at the primary A, and deliver the messages. Then cut both of A's links, and run for "
+        "a few seconds. Does A stop serving before the witness W lets B take over?"
+    ),
+    scenario={"config": {"manual": True}, "steps": [["wait", 2020]]},
+    start=start,
+    nodes={node: node for node in ("A", "B", show.WITNESS)},
+    link_verbs={"deliver": "deliver", "drop": "drop", "cut": "cut", "heal": "heal"},
+    deliver_all=["flow"],
+    time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
+    node_steps=node_steps,
+)
