@@ -74,6 +74,7 @@ nav:
       - Secure store: secure-app-py/README.md
       - The tour: LEARN.md
       - Classroom tools: docs/classroom.md
+      - Stories: stories/index.md
       - Bahasa Indonesia:
           - Ikhtisar: README.id.md
           - Tur: LEARN.id.md

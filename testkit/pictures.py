@@ -1,12 +1,16 @@
-"""Take the dashboard screenshots for the manuals: `python -m testkit.pictures [SERVICE...]`.
+"""Take the screenshots for the manuals: `python -m testkit.pictures [SERVICE...]`.
 
 This command runs the demo with background load (`scripts/demo.sh --stay`) for one minute. It then
 saves each dashboard in light and dark mode, as docs/pictures/SERVICE.webp and SERVICE-dark.webp.
 Clusters that were not already running are stopped afterward.
+
+The name `playground` selects the pictures of the playground and the story viewer, which need no
+cluster.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import base64
 import os
@@ -20,6 +24,11 @@ from typing import IO, Final, Literal
 from playwright.async_api import Page
 
 from testkit.browser import Visitor, chromium
+from testkit.playground.server import serve
+from testkit.story import load_stories
+from testkit.visualize import scenarios
+from testkit.visualize.page import render
+from testkit.visualize.recording import MAX_FRAMES
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 OUTPUT_DIR: Final = ROOT / "docs" / "pictures"
@@ -28,6 +37,20 @@ VIEWPORT: Final = (1280, 800)
 WEBP_QUALITY: Final = 55  # About 50 kB per image, with text that is still sharp.
 TRANSITION_MS: Final = 500  # Time for the color transition to finish.
 WARMUP_S: Final = 60.0  # Time for the charts to collect data.
+# node5 misses an entry and starts an election, and node2 denies it the vote.
+PLAYGROUND_CLICKS: Final = (
+    "Timeout: node1",
+    "Deliver all",
+    "Request: node1",
+    "Deliver all",
+    "Crash: node4",
+    "Cut the link between node1 and node5",
+    "Request: node1",
+    "Deliver next",
+    "Timeout: node5",
+    "Deliver: node5 to node2",
+)
+STORY, STORY_FRAME = "figure-8", 40
 
 
 async def _log_in(page: Page) -> None:
@@ -52,7 +75,7 @@ COLOR_SCHEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
 
 async def take_screenshots(urls: dict[str, str]) -> dict[str, bytes]:
     """Return a light and a dark WebP screenshot of each dashboard, keyed by file stem."""
-    screenshots = {}
+    screenshots: dict[str, bytes] = {}
     async with chromium() as browser:
         visitor = Visitor(browser)
         pages = {}
@@ -62,12 +85,38 @@ async def take_screenshots(urls: dict[str, str]) -> dict[str, bytes]:
         await asyncio.sleep(WARMUP_S)
         for service, page in pages.items():
             await page.bring_to_front()
-            for scheme in COLOR_SCHEMES:
-                await page.emulate_media(color_scheme=scheme)
-                await page.wait_for_timeout(TRANSITION_MS)
-                name = service if scheme == "light" else f"{service}-{scheme}"
-                screenshots[name] = await _capture_webp(page)
+            screenshots |= await _capture_schemes(page, service)
         await visitor.close()
+    return screenshots
+
+
+async def take_viewer_screenshots() -> dict[str, bytes]:
+    """Return screenshots of the playground and of a story, keyed by file stem."""
+    async with chromium() as browser, serve(0) as url:
+        visitor = Visitor(browser)
+        page = await visitor.open(url, size=VIEWPORT, motion="reduce")
+        for label in PLAYGROUND_CLICKS:
+            await page.get_by_role("button", name=label, exact=True).click()
+            await page.wait_for_selector("main[aria-busy=false]")
+        await page.mouse.move(0, 0)
+        screenshots = await _capture_schemes(page, "playground")
+
+        options = argparse.Namespace(heartbeats=False, frames=MAX_FRAMES, html=True)
+        page = await visitor.open("about:blank", size=VIEWPORT)
+        await page.set_content(render([scenarios.record(*load_stories()[STORY], options)]))
+        await page.get_by_role("slider").fill(str(STORY_FRAME))
+        await page.get_by_role("slider").blur()
+        screenshots["story"] = await _capture_webp(page)
+        await visitor.close()
+    return screenshots
+
+
+async def _capture_schemes(page: Page, name: str) -> dict[str, bytes]:
+    screenshots = {}
+    for scheme in COLOR_SCHEMES:
+        await page.emulate_media(color_scheme=scheme)
+        await page.wait_for_timeout(TRANSITION_MS)
+        screenshots[name if scheme == "light" else f"{name}-{scheme}"] = await _capture_webp(page)
     return screenshots
 
 
@@ -93,11 +142,21 @@ def _read_dashboard_urls(lines: IO[str]) -> dict[str, str]:
     raise SystemExit("error: the demo exited early; run ./scripts/demo.sh to see why")
 
 
+def _save(screenshots: dict[str, bytes]) -> None:
+    for name, picture in screenshots.items():
+        path = OUTPUT_DIR / f"{name}.webp"
+        path.write_bytes(picture)
+        print(f"{path.relative_to(ROOT)}  {len(picture) // 1000} kB")
+
+
 def main(services: Sequence[str]) -> int:
     """Take the screenshots of `services`, or of all services, and return the exit code."""
-    requested_services = services or ["all"]
+    requested_services = services or ["playground", "all"]
     OUTPUT_DIR.mkdir(parents=True, exist_ok=True)
     for service in requested_services:
+        if service == "playground":
+            _save(asyncio.run(take_viewer_screenshots()))
+            continue
         demo = subprocess.Popen(
             [ROOT / "scripts" / "demo.sh", service, "--stay"],
             stdout=subprocess.PIPE,
@@ -107,10 +166,7 @@ def main(services: Sequence[str]) -> int:
         try:
             assert demo.stdout is not None
             urls = _read_dashboard_urls(demo.stdout)
-            for name, picture in asyncio.run(take_screenshots(urls)).items():
-                path = OUTPUT_DIR / f"{name}.webp"
-                path.write_bytes(picture)
-                print(f"{path.relative_to(ROOT)}  {len(picture) // 1000} kB")
+            _save(asyncio.run(take_screenshots(urls)))
         finally:
             os.killpg(demo.pid, signal.SIGINT)
             demo.communicate()

@@ -35,10 +35,13 @@ _BLOCK_OR_LINK = re.compile(
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the repository's pages and pictures, the linked sources and the generated reference."""
+    """Add the pages and pictures, the linked sources, the reference and the stories."""
     sys.path[:0] = [str(ROOT / directory) for directory in IMPORT_ROOTS]
     import reference
+    import stories
 
+    for path, content in stories.generate_files().items():
+        files.append(File.generated(config, path, content=content))
     linked_sources: set[str] = set()
     pages = {page: (ROOT / page).read_text("utf-8") for page in _find_pages(ROOT)}
     for page, text in (pages | reference.generate_pages()).items():

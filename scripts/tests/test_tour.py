@@ -64,6 +64,8 @@ def test_command_works(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyP
             assert result.returncode == 0, result.stdout[-2000:] + result.stderr[-2000:]
             if rest[1:2] == ["testkit.lessons"]:
                 assert re.search(LESSON_RESULTS[rest[2]], result.stdout.decode()), result.stdout
+        case ["make", "playground"]:  # testkit/tests/test_playground.py runs the server.
+            assert "\nplayground:" in (ROOT / "Makefile").read_text(encoding="utf-8")
         case ["./scripts/break.sh", *rest]:
             assert faults.parse_arguments(rest).fault == rest[1]
         case ["./scripts/start.sh", service, "--classroom"] | ["./scripts/stop.sh", service]:

@@ -3,11 +3,13 @@
 
 const MAX_LISTED_MESSAGES = 50;
 const MAX_EARLIER_NOTES = 8;
+const REPLAY_DELAY_MS = 400;
 
 const runs = {}; // For each service, its `steps` and its `updates`. The first update is the setup.
 let service;
 let tasks = Promise.resolve();
 let taskCount = 0;
+let replayTimer;
 
 const latestUpdate = () => runs[service].updates.at(-1);
 const showsLatestFrame = () => current === recording.frames.length - 1;
@@ -40,6 +42,7 @@ async function fetchUpdate(name, steps) {
 }
 
 async function appendStep(step) {
+  clearTimeout(replayTimer);
   const { steps, updates } = runs[service];
   updates.push(await fetchUpdate(service, [...steps, step]));
   steps.push(step);
@@ -49,6 +52,11 @@ function keepSteps(count) {
   runs[service].steps.length = count;
   runs[service].updates.length = count + 1;
   showRun();
+  // A cluster cannot run backward, so let the server replay the steps before the next click.
+  clearTimeout(replayTimer);
+  replayTimer = setTimeout(() => {
+    fetchUpdate(service, runs[service].steps).catch((error) => showStatus(error.message, true));
+  }, REPLAY_DELAY_MS);
 }
 
 // Play the step of a control. An earlier click may still be pending, so the control is looked up
@@ -139,7 +147,7 @@ function describeStatus() {
   if (!showsLatestFrame()) return "This is an earlier event. Move the slider to its end to continue.";
   if (failure) return "This step has failed. Save the story, or go back.";
   if (!controls.length) return "This run has reached its maximum length. Save the story, go back or start over.";
-  if (!frames.length) return "Time has passed, but no timer had an effect. Crash a node or cut a link first.";
+  if (!frames.length) return "Time has passed, but no timer had an effect. Try a request or a fault.";
   return pageData[service].hint;
 }
 

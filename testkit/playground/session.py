@@ -155,12 +155,12 @@ class SessionCache:
 
     def play(self, service: str, steps: list[Step]) -> Update:
         """Return the effects of the last of `steps`, or the initial state if there are none."""
-        session = self.prepare(service, steps[:-1])
+        session = self._prepare(service, steps[:-1])
         if steps:
             session.append(steps[-1], traced=True)
         return session.update()
 
-    def prepare(self, service: str, steps: list[Step]) -> Session:
+    def _prepare(self, service: str, steps: list[Step]) -> Session:
         """Return a session that has played exactly `steps`."""
         candidates = [
             session

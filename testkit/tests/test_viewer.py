@@ -15,8 +15,8 @@ pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
 
-def record_story(name: str) -> Recording:
-    options = argparse.Namespace(heartbeats=False, frames=200)
+def record_story(name: str, *, traced: bool = False) -> Recording:
+    options = argparse.Namespace(heartbeats=False, frames=200, html=traced)
     return scenarios.record(*story.load_stories()[name], options)
 
 
@@ -36,3 +36,67 @@ async def test_viewer_escapes_text_and_steps_with_keys_and_slider(visitor: Visit
     await tab.get_by_role("slider").fill(str(len(figure_8.frames) - 1))
     assert await node2_boxes.all_inner_texts() == ["follower", "1", "3", "5"]
     assert await tab.inner_text("#verdict") == figure_8.verdict
+
+
+FIND_LABEL_PROBLEMS = """() => {
+  const [menu, slider, diagram] = ["recordings", "slider", "diagram"].map(
+    (id) => document.getElementById(id));
+  const problems = [];
+  let labelCount = 0;
+  for (const option of menu.options) {
+    option.selected = true;
+    menu.onchange();
+    for (let frame = 0; frame <= slider.max; frame++) {
+      slider.value = frame;
+      slider.oninput();
+      const report = (text) => problems.push(`${option.text}, step ${frame + 1}: ${text}`);
+      const bounds = diagram.getBoundingClientRect();
+      const labels = [...diagram.querySelectorAll("text")].map(
+        (label) => [label.textContent, label.getBoundingClientRect()]);
+      labelCount += labels.length;
+      labels.forEach(([text, a], index) => {
+        if (a.left < bounds.left || a.right > bounds.right) report(`${text} is cut off`);
+        for (const [other, b] of labels.slice(index + 1)) {
+          if (a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom) {
+            report(`${text} overlaps ${other}`);
+          }
+        }
+      });
+      if (diagram.querySelector(".current line") && !diagram.querySelector(".current text")) {
+        report("the delivered message has no label");
+      }
+      if (document.documentElement.scrollWidth > innerWidth) report("the page is too wide");
+    }
+  }
+  return [problems, labelCount];
+}"""
+
+
+@pytest.mark.parametrize("size", [(390, 844), (1280, 800)])
+async def test_labels_never_overlap_in_any_story(visitor: Visitor, size: tuple[int, int]) -> None:
+    tab = await visitor.open("about:blank", size=size)
+    await tab.set_content(page.render([record_story(name) for name in story.load_stories()]))
+    problems, label_count = await tab.evaluate(FIND_LABEL_PROBLEMS)
+    assert problems == []
+    assert label_count > 1_000
+
+
+async def test_code_is_marked_and_other_functions_can_be_selected(visitor: Visitor) -> None:
+    tab = await visitor.open("about:blank#mesi")
+    await tab.set_content(page.render([record_story("lru"), record_story("mesi", traced=True)]))
+    await tab.keyboard.press("ArrowRight")
+    assert "E.LOAD: (S.IS_D" in await tab.inner_text("#table-rows")
+    assert await tab.locator("#listing mark", has_text="Event.LOAD").count() == 1
+    await tab.get_by_label("Function").select_option(label="CacheController.submit")
+    assert (await tab.inner_text("#listing")).startswith("def submit(")
+
+
+async def test_failure_without_messages_opens_at_its_last_step(visitor: Visitor) -> None:
+    recording = Recording("Access", failure="A deny rule must win.\n  <b>got</b> allow")
+    for event in ("first", "last"):
+        recording.frame(event, {"ann": {"rules": (), "result": event}})
+    tab = await visitor.open("about:blank")
+    await tab.set_content(page.render([Recording("Passed"), recording]))
+    assert await tab.get_by_role("alert").inner_text() == recording.verdict
+    assert await tab.inner_text("#event") == "last"
+    assert await tab.locator("#diagram").is_hidden()

@@ -9,7 +9,8 @@ function createTableRow({ name, path, first_line, text }) {
 function drawListing(source, executedLines) {
   const lines = source.text.split("\n").map((text, index) => {
     const number = source.first_line + index;
-    return html(executedLines.includes(number) ? "mark" : "span", { "data-line": number }, `${text}\n`);
+    const attributes = { "data-line": number, style: `--indent: ${text.search(/\S|$/)}ch` };
+    return html(executedLines.includes(number) ? "mark" : "span", attributes, `${text}\n`);
   });
   const listing = byId("listing");
   byId("path").textContent = `${source.path}:${source.first_line}`;

@@ -95,7 +95,7 @@ function labelArrow(line, lines, occupied, layout) {
   for (const offset of { current: [-beside, beside, 0], past: [0, -beside, beside] }[status] ?? []) {
     for (const share of [0.5, 0.35, 0.65, 0.25, 0.75, 0.15, 0.85, 0.1, 0.9]) {
       const x = x1 + (x2 - x1) * share + offset;
-      if (x < layout.left && status === "past") continue;
+      if (Math.min(x, x - offset) < layout.left && status === "past") continue;
       places.push({ x: clamp(x, layout.left + width / 2, layout.width - width / 2), y: y1 + (y2 - y1) * share });
     }
   }

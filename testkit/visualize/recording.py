@@ -169,7 +169,8 @@ class Recording:
         """
         self.sent(key, message)
         self._end_arrow(key, lost=False)
-        self._delivered_kind = message.kind
+        if self.shows(message) or not self._delivered_kind:
+            self._delivered_kind = message.kind
 
     def lost(self, key: Hashable, message: Message) -> None:
         """Record that a message was lost."""

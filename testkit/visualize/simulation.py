@@ -11,7 +11,7 @@ from testkit.sim.loading import load
 from testkit.sim.network import TransitEvent
 from testkit.sim.trace import Event
 from testkit.sim.world import World
-from testkit.visualize.recording import Message, Recording, Row, format_fields
+from testkit.visualize.recording import Cell, Message, Recording, Row, format_fields
 
 
 class View(Protocol):
@@ -98,11 +98,12 @@ class Recorder:
         else:
             self._events.append(f"{text}: {kind}")
 
-    def after_step(self) -> None:
-        """Record a frame for the events since the last call."""
+    def after_step(self, description: str = "") -> None:
+        """Record a frame for the events since the last call, which `description` can summarize."""
         if self._is_recording:
-            event = "; ".join(self._events) or "time passes"
-            self._recording.frame(event, self.rows(), self.clock(), minor=not self._had_fault)
+            event = description or "; ".join(self._events) or "time passes"
+            is_minor = not (description or self._had_fault)
+            self._recording.frame(event, self.rows(), self.clock(), minor=is_minor)
             self._events, self._had_fault = [], False
         else:
             self._recording.skip_code()
@@ -118,9 +119,9 @@ class Recorder:
     def _build_row(self, name: str) -> Row:
         world = self._world
         node = world.node(name)
-        if node is None:
-            return {"state": "down"}
-        row = {"state": "up", **self._view.node_row(node)}
+        row: dict[str, Cell] = {"state": "down"}
+        if node is not None:
+            row = {"state": "up", **self._view.node_row(node)}
         if world.is_paused(name):
             row["state"] = "paused"
         if unreachable := [peer for peer in world.names if world.network.is_cut(name, peer)]:

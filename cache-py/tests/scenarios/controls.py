@@ -32,7 +32,7 @@ PROTOCOL = Protocol(
     title="Cache",
     hint=(
         "Read x at nodeA and at nodeB, and deliver the messages. Then cut the link between nodeB "
-        "and the home, write at nodeA, and fire timeouts. When may the write complete?"
+        "and the home, write at nodeA, and let time pass. When may the write complete?"
     ),
     scenario={
         "config": {"nodes": NODES, "auto_heartbeats": True},

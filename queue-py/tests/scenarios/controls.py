@@ -26,9 +26,9 @@ def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], No
 
 def node_steps(node: int, row: Row, steps: list[Step]) -> dict[str, Step]:
     produce = {"Produce": ["produce", node, f"m{next_number(steps, 'produce')}"]}
-    # A consumer can have received only a committed message.
+    # A consumer receives only committed messages, and only from the leader.
     committed = [box.text for box in row["messages"] if box.solid]
-    if committed:
+    if committed and row["state"][0].text == "leader":
         return {f"Ack {committed[0]}": ["ack", node, committed[0]]} | produce
     return produce
 

@@ -24,7 +24,7 @@ from message_queue.core.messages import (
     Vote,
     leader_of,
 )
-from message_queue.core.replication import Effects
+from message_queue.core.replication import Effects, PartitionState
 from message_queue.core.sequence_sets import SequenceSet
 from queue_support.scenarios.cluster import PARTITION, replay
 from queue_support.scenarios.steps import Steps
@@ -35,7 +35,7 @@ HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 
-for function in (Steps.check, Steps.expect, Steps.summarize, replay):
+for function in (Steps.check, Steps.expect, Steps.summarize, Steps._held, replay):
     observer(function)
 
 # Captions for steps. {0} and {1} are the nodes that the step names. The remaining steps only
@@ -82,6 +82,10 @@ class RecordedSteps(Steps):
         """For each message, the first message of its batch, which is the key in `outcomes`."""
         self.receiver_of: dict[str, int] = {}
         """For each produce or ack in `outcomes`, the node that received it."""
+        self.inherited: set[str] = set()
+        """The messages that a later leader has committed, even if their outcome was unknown."""
+        self.stored_states: dict[int, tuple[list[Any], PartitionState]] = {}
+        """For a node that is down, its log and the state that results from it."""
         super().__init__(config)
         self.frame("the nodes start")
 
@@ -107,12 +111,15 @@ class RecordedSteps(Steps):
 
     def tick(self, i: int) -> None:
         super().tick(i)
-        self.frame(f"time passes at {node_name(i)}", minor=True)
+        if self.nodes[i].core is not None:
+            self.frame(f"time passes at {node_name(i)}", minor=True)
 
     def run(self, i: int, effects: Effects) -> None:
         for to, message in effects.send:
             if (i, to) in self.cuts or self.nodes[to].core is None:
                 self.recording.lost(object(), self.describe(i, to, Frame(i, 0, (message,))))
+        if any(acquired.partition == PARTITION for acquired in effects.acquired):
+            self.inherited.update(self._held(i))
         super().run(i, effects)
 
     def _arrive(self, sender: int, receiver: int, frame: Frame) -> None:
@@ -178,6 +185,15 @@ class RecordedSteps(Steps):
             return f"{self.now_ms} ms"
         return str(timedelta(seconds=self.now_ms // 1000))
 
+    def _state(self, i: int) -> PartitionState:
+        """Return a node's state, without replaying the log of a stopped node for every frame."""
+        node = self.nodes[i]
+        if node.core is not None:
+            return super()._state(i)
+        if i not in self.stored_states or self.stored_states[i][0] != node.log:
+            self.stored_states[i] = (list(node.log), super()._state(i))
+        return self.stored_states[i][1]
+
     def rows(self) -> dict[str, Row]:
         colors = {text: color for color, text in enumerate(self.lsns, 1)}
         rows: dict[str, Row] = {}
@@ -193,7 +209,8 @@ class RecordedSteps(Steps):
                     Box(
                         text,
                         colors.get(text, 0),
-                        self.outcomes.get(self.batch_of.get(text, "")) == "ok",
+                        text in self.inherited
+                        or self.outcomes.get(self.batch_of.get(text, "")) == "ok",
                     )
                     for text in self._held(i)
                 ),

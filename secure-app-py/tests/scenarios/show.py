@@ -41,7 +41,7 @@ from secure_store.core.replication.witness import Claim, Inquire, Outcome, Renew
 from store_support.sim_failover import WitnessHarness
 from store_support.sim_gate import Gate
 from store_support.sim_node import TICK_MS, SimNode
-from store_support.sim_streams import Reset, Syn, wire
+from store_support.sim_streams import Reset, Segment, Syn, wire
 from store_support.sim_witness import WITNESS
 from testkit.sim import PERFECT, DiskSettings, World
 from testkit.sim.loading import load
@@ -92,7 +92,7 @@ class StoryView:
                 detail = f"stored {durable_seq}, visible {visible_seq}"
             case _:
                 detail = ""
-        return replace(message, label=f"{message.kind}\n{detail}")
+        return replace(message, detail=detail or message.detail, label=f"{message.kind}\n{detail}")
 
 
 class RecordedHarness(WitnessHarness):
@@ -130,9 +130,9 @@ class Player:
             wire=wire,
         )
         self.harness = RecordedHarness(self.world, recording)
-        story_view = StoryView(self.harness)
-        self.recorder = Recorder(recording, story_view, from_ms=0)
-        self.gate = Gate(self.world, lambda *sent: story_view.message(*sent).routine)
+        self.view = StoryView(self.harness)
+        self.recorder = Recorder(recording, self.view, from_ms=0)
+        self.gate = Gate(self.world, lambda *sent: self.view.message(*sent).routine)
         self.recorder.begin(self.world)
         self.world.start_all()
 
@@ -151,8 +151,14 @@ class Player:
                     self.gate.open()
                     self.settle()
             case ["deliver", source, target]:
+                message = self.view.message(source, target, self.gate.oldest(source, target))
                 self.gate.deliver(source, target)
+                self.frame(str(message))
             case ["drop", source, target]:
+                if isinstance(self.gate.oldest(source, target), Segment):
+                    self.recording.note(
+                        f"{target} cannot read past the gap, and will reset the connection"
+                    )
                 self.gate.drop(source, target)
                 self.frame(f"the network drops a message from {source} to {target}")
             case ["cut", first, second]:
@@ -166,14 +172,16 @@ class Player:
                 self.recording.request(name, f"write {text}")
                 reply = world.promise()
                 reply.on_done(lambda response: self.on_response(text, response[0]))
-                world.submit(name, lambda node: self.submit(node, text, reply))
+                world.submit(name, lambda node: node.submit(text.encode(), reply))
+                if self.is_manual:
+                    self.frame(f"a client sends {name} the write {text!r}")
             case ["crash", name]:
                 world.crash(name, power=True, silent=True)
                 self.gate.drop_undeliverable()
-                self.recorder.after_step()
+                self.frame(f"{name} loses power")
             case ["restart", name]:
                 world.start(name)
-                self.recorder.after_step()
+                self.frame(f"{name} restarts from its disk")
             case ["expect", expected]:
                 self.expect(**expected)
             case _:
@@ -181,17 +189,18 @@ class Player:
         if self.is_manual:
             self.settle()
 
-    def submit(self, node: SimNode, text: str, reply: Any) -> None:
-        self.recording.note(f"a client sends {node.host.name} the write {text!r}")
-        node.submit(text.encode(), reply)
-
     def on_response(self, text: str, outcome: str) -> None:
         self.response_count += 1
         if outcome != "ok":  # The harness records the acknowledged writes.
             self.recording.note(f"the response to {text!r}: {outcome.replace('_', ' ')}")
 
     def frame(self, event: str) -> None:
-        self.recording.frame(event, self.recorder.rows(), self.recorder.clock())
+        """Record one frame for a step. With manual delivery, it includes the step's disk syncs."""
+        if self.is_manual:
+            until_us = self.world.clock.now_us + SETTLE_MS * 1000
+            while self.world.clock.step(until_us):
+                pass
+        self.recorder.after_step(event)
 
     def run(self, duration_ms: int) -> None:
         until_us = self.world.clock.now_us + duration_ms * 1000

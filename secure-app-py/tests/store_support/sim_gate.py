@@ -47,6 +47,12 @@ class Gate:
             while queue:
                 self.deliver(*link)
 
+    def oldest(self, source: str, target: str) -> Any:
+        """Return the packet that `deliver()` or `drop()` would remove."""
+        queue = self._queues[source, target]
+        assert queue, f"no message is in flight from {source} to {target}"
+        return queue[0][1]
+
     def deliver(self, source: str, target: str) -> None:
         self._release_oldest(source, target, self._world.network.forward)
 
@@ -62,7 +68,6 @@ class Gate:
 
     def _release_oldest(self, source: str, target: str, action: Callable[..., None]) -> None:
         queue = self._queues[source, target]
-        assert queue, f"no message is in flight from {source} to {target}"
         action(source, target, *queue.popleft())
         while queue and self._is_heartbeat(source, target, queue[0][1]):
             self._world.network.forward(source, target, *queue.popleft())
