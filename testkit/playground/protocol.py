@@ -1,4 +1,4 @@
-"""What the playground needs to know about one service's scenario runner."""
+"""The interface between the playground and a service's scenario runner."""
 
 from __future__ import annotations
 
@@ -50,4 +50,4 @@ def load_protocol(service: str) -> Protocol:
 
 def next_number(steps: list[Step], verb: str) -> int:
     """Return a number that distinguishes the next step of one kind from the earlier ones."""
-    return 1 + sum(step[0] == verb for step in steps)
+    return 1 + [step[0] for step in steps].count(verb)

@@ -34,7 +34,7 @@ class Control:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """What one step has added to the recording, and the controls that are available after it."""
+    """One step's additions to the recording, and the controls that are available after it."""
 
     frames: list[Frame]
     ended_arrows: list[Arrow]

@@ -39,7 +39,8 @@ def click(session, label, *nodes):
 
 def walk(service, seed, clicks):
     """Click at random. Each seed prefers other kinds of steps."""
-    session, rng, weights = Session(service), random.Random(seed), {}
+    session, rng = Session(service), random.Random(seed)
+    weights: dict[str, int] = {}
     for _ in range(clicks):
         controls = list(session.controls())
         verbs = sorted({control.step[0] for control in controls})
@@ -173,6 +174,7 @@ def test_command_serves_the_page_at_the_printed_address():
     arguments = [sys.executable, "-m", "testkit.playground", "--port", "0"]
     with subprocess.Popen(arguments, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
+            assert process.stdout
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             with opener.open(process.stdout.readline().split()[1]) as response:
                 assert b"Save as a story" in response.read()

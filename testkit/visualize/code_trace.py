@@ -22,7 +22,7 @@ from testkit.visualize import sources
 from testkit.visualize.recording import Code, Execution, Recording
 from testkit.visualize.sources import Function, TableRow
 
-TraceFunction = Callable[[FrameType, str, Any], Any]
+TraceFunction = Callable[[FrameType, Any, Any], Any]
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Files outside the cores whose functions are all observers.
@@ -45,7 +45,7 @@ class _Untraced(Enum):
 
 @dataclass(slots=True)
 class _Activity:
-    """What all calls of one function did during the current step."""
+    """The combined record of all calls of one function during the current step."""
 
     function: Function
     depth: int  # The number of traced functions that enclose the first call.

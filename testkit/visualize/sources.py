@@ -57,7 +57,7 @@ def _parse(file: str) -> ast.Module:
 def _index_functions(file: str) -> dict[tuple[str, int], ast.FunctionDef]:
     """Return a file's functions by name and first line, which is that of the first decorator."""
     return {
-        (node.name, (node.decorator_list or [node])[0].lineno): node
+        (node.name, node.decorator_list[0].lineno if node.decorator_list else node.lineno): node
         for node in ast.walk(_parse(file))
         if isinstance(node, ast.FunctionDef)
     }
@@ -114,6 +114,8 @@ def _weigh_lines(function: ast.FunctionDef) -> Counter[int]:
                 weights[node.lineno] += 2
             case ast.stmt():
                 weights[node.lineno] += 1
+            case _:
+                pass
     return weights
 
 
@@ -124,6 +126,8 @@ def _find_lookups(function: ast.FunctionDef) -> Iterator[tuple[int, tuple[str, a
                 ast.Attribute(ast.Name(name), "get"), [ast.Tuple([_, _]) as key]
             ) if name.isupper():
                 yield key.lineno, (name, key)
+            case _:
+                pass
 
 
 def _evaluate(node: ast.expr | None, names: Mapping[str, Any]) -> Any:
@@ -150,17 +154,19 @@ def read_table_row(frame: FrameType, table: str, key: ast.Tuple) -> TableRow | N
     file = module_names["__file__"]
     dictionaries = dict(_find_dictionaries(_parse(file)))
 
-    def find(node: ast.expr | None, wanted: object) -> ast.expr | None:
+    def find(node: ast.expr | None, member: object) -> ast.expr | None:
         """Return the expression that a dictionary has for a key. The last entry wins."""
         match node:
             case ast.Name(name) | ast.Call(ast.Name("dict"), [ast.Name(name)]):
-                return find(dictionaries.get(name), wanted)
+                return find(dictionaries.get(name), member)
             case ast.Dict(keys, values):
                 for entry_key, value in zip(reversed(keys), reversed(values), strict=True):
-                    if entry_key is None and (unpacked := find(value, wanted)):
+                    if entry_key is None and (unpacked := find(value, member)):
                         return unpacked
-                    if _evaluate(entry_key, module_names) is wanted:
+                    if _evaluate(entry_key, module_names) is member:
                         return value
+            case _:
+                pass
         return None
 
     for dictionary in dictionaries.values():
@@ -177,3 +183,5 @@ def _find_dictionaries(module: ast.Module) -> Iterator[tuple[str, ast.Dict]]:
                 ast.Name(name), _, ast.Dict() as value
             ):
                 yield name, value
+            case _:
+                pass
