@@ -54,6 +54,14 @@ def test_frame_has_only_its_own_lines(rules):
     assert recording.frames[1].code is None
 
 
+def test_preferred_function_comes_before_its_helper(rules):
+    recording = Recording("rules")
+    with trace_code(recording, [rules.__file__]):
+        rules.decide(1)
+        recording.frame("event", {})
+    assert deciding_function(recording, recording.frames[0]) == ("decide", (2, 4, 6))
+
+
 def test_exception_adds_a_frame_with_the_function_that_raised_it(rules):
     recording, previous = Recording("rules"), sys.gettrace()
     with pytest.raises(ZeroDivisionError), trace_code(recording, [rules.__file__]):

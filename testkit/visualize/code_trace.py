@@ -199,10 +199,11 @@ class Tracer:
         function = activity.function
         lines = activity.lines - self._routine_lines.get(function, set())
         weight: float = sum(function.weights.get(line, 0) for line in lines)
-        if activity.depth == 0:
-            weight *= _PLUMBING_FACTOR
-        if activity.is_follow_up:
-            weight *= _PLUMBING_FACTOR
+        if function not in self._preferred:  # A test may call a preferred function directly.
+            if activity.depth == 0:
+                weight *= _PLUMBING_FACTOR
+            if activity.is_follow_up:
+                weight *= _PLUMBING_FACTOR
         selects_table_row = any(
             constant is row.event and line in activity.lines
             for line, constant in function.constants
