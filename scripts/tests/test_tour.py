@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import re
+import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -32,7 +34,20 @@ def test_tour_uses_only_stories_and_lessons() -> None:
 def documented_commands() -> list[str]:
     """Return the distinct commands. The exercises are slow, so another module runs them."""
     commands = [line for page in ("LEARN.md", "docs/classroom.md") for line in shell_lines(page)]
+    commands.remove("make playground")  # It runs until it is stopped, and has its own test.
     return [command for command in dict.fromkeys(commands) if "exercise" not in command]
+
+
+@pytest.mark.skipif(
+    sys.platform == "win32" or not shutil.which("make"), reason="needs make and bash"
+)
+def test_playground_command_reaches_the_server() -> None:
+    """A busy port makes the command exit. testkit/tests/test_playground.py tests the server."""
+    (command,) = shell_lines("docs/classroom.md", "Playground")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        argv = [*command.split(), f"PORT={listener.getsockname()[1]}"]
+        result = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "the port is in use" in result.stderr
 
 
 # What a student must see in each lesson. All of it comes from running the code.
@@ -64,8 +79,6 @@ def test_command_works(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyP
             assert result.returncode == 0, result.stdout[-2000:] + result.stderr[-2000:]
             if rest[1:2] == ["testkit.lessons"]:
                 assert re.search(LESSON_RESULTS[rest[2]], result.stdout.decode()), result.stdout
-        case ["make", "playground"]:  # testkit/tests/test_playground.py runs the server.
-            assert "\nplayground:" in (ROOT / "Makefile").read_text(encoding="utf-8")
         case ["./scripts/break.sh", *rest]:
             assert faults.parse_arguments(rest).fault == rest[1]
         case ["./scripts/start.sh", service, "--classroom"] | ["./scripts/stop.sh", service]:

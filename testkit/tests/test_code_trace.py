@@ -122,7 +122,7 @@ print(recording.frames[0].code.executions[0].lines)
 @pytest.mark.parametrize(
     ("name", "functions"),
     [
-        ("election", {"timer": "start_election", "RequestVote": "on_request_vote"}),
+        ("election", {"timer": "start_election", "RequestVote": "_decide_vote"}),
         ("quorum-write", {"AppendReply": "Leadership.on_append_reply", "Seal": "Replica.on_seal"}),
         ("mesi", {"GetM": "Directory._classify", "Inv": "CacheController.on_inv"}),
         ("witness", {"Records": "on_records", "Claim": "_claim"}),

@@ -60,8 +60,13 @@ class Recorder:
         self._world: World[Any]
 
     @property
+    def now_ms(self) -> float:
+        """The current virtual time."""
+        return self._world.clock.now_ms
+
+    @property
     def _is_recording(self) -> bool:
-        return self._world.clock.now_ms >= self._from_ms and not self._recording.is_truncated
+        return self.now_ms >= self._from_ms and not self._recording.is_truncated
 
     def begin(self, world: World[Any]) -> None:
         """Start observing the network and the trace of `world`."""
@@ -114,7 +119,7 @@ class Recorder:
 
     def clock(self) -> str:
         """Return the current virtual time as text."""
-        return f"{self._world.clock.now_ms:.1f} ms"
+        return f"{self.now_ms:.1f} ms"
 
     def _build_row(self, name: str) -> Row:
         world = self._world

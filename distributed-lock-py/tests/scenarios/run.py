@@ -222,7 +222,8 @@ class Player:
                     for link, count in value.items():
                         source, _, target = link.partition(">")
                         actual = len(self.cluster.link(int(source), int(target)))
-                        _compare(f"messages in flight {link}", actual, count)
+                        route = f"from node{source} to node{target}"
+                        _compare(f"the number of messages in flight {route}", actual, count)
                 case _:
                     self._expect_node(int(key), value)
 
@@ -235,7 +236,7 @@ class Player:
                     role = str(core.role)
                     matches = role != value[1:] if value.startswith("!") else role == value
                     if not matches:
-                        raise ScenarioError(f"node {node_id}: role is {role}, expected {value}")
+                        raise ScenarioError(f"node{node_id}: role is {role}, expected {value}")
                     continue
                 case "term":
                     actual: Any = core.term
@@ -254,7 +255,7 @@ class Player:
                     actual = core.snapshot_index
                 case _:
                     raise ScenarioError(f"unknown field {field!r} in expect")
-            _compare(f"node {node_id}: {field}", actual, value)
+            _compare(f"node{node_id}: {field}", actual, value)
 
 
 def _compare(description: str, actual: Any, expected: Any) -> None:

@@ -39,7 +39,7 @@ def test_failure_reports_the_step(tmp_path: Path) -> None:
     result = run_scenarios(path)
     assert result.returncode == 1
     assert result.stdout.splitlines() == [
-        "wrong FAILED at step 3: node 1: role is leader, expected !leader",
+        "wrong FAILED at step 3: node1: role is leader, expected !leader",
         "0 passed, 1 failed",
     ]
 

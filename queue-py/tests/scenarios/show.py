@@ -27,7 +27,7 @@ from message_queue.core.messages import (
 from message_queue.core.replication import Effects, PartitionState
 from message_queue.core.sequence_sets import SequenceSet
 from queue_support.scenarios.cluster import PARTITION, replay
-from queue_support.scenarios.steps import Steps
+from queue_support.scenarios.steps import Steps, node_name
 from testkit.sim.loading import load
 from testkit.visualize import Box, Identity, Message, Recording, Row, observer
 
@@ -66,10 +66,6 @@ CAPTIONS = {
     "leave": "{0} receives a request to remove {1}",
     "stop": "{0} shuts down and hands over its leadership",
 }
-
-
-def node_name(position: int) -> str:
-    return f"node{chr(ord('A') + position)}" if 0 <= position < 26 else f"node{position}"
 
 
 class RecordedSteps(Steps):

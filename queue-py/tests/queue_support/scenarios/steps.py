@@ -30,6 +30,19 @@ from queue_support.scenarios.cluster import (
 MAX_TIMEOUT_MS = 2_000  # Longer than a lease and the delay of an election.
 
 
+def node_name(position: int) -> str:
+    return f"node{chr(ord('A') + position)}" if 0 <= position < 26 else f"node{position}"
+
+
+def _name_nodes(key: str, value: Any) -> Any:
+    """Replace the node numbers in the value of an expectation with the names in the viewer."""
+    if key == "owner":
+        return "no node" if value is None else node_name(value)
+    if key in ("held", "status", "replicas", "ring"):
+        return {node_name(int(node)): item for node, item in value.items()}
+    return value
+
+
 def _has_only_heartbeats(frame: Frame) -> bool:
     return all(isinstance(message, Heartbeat | HeartbeatReply) for message in frame.messages)
 
@@ -316,7 +329,9 @@ class Steps(Cluster):
             else:
                 raise ScenarioError(f"unknown expectation {key!r}")
             if actual != value:
-                raise ScenarioError(f"{key} is {actual}, expected {value}")
+                raise ScenarioError(
+                    f"{key} is {_name_nodes(key, actual)}, expected {_name_nodes(key, value)}"
+                )
 
     def _ring(self, i: int) -> int:
         core = self.nodes[i].core

@@ -30,7 +30,7 @@ def test_scenario(scenario: dict[str, Any]) -> None:
 
 def test_wrong_expectation_reports_its_step() -> None:
     problem = runner.play({"id": "x", "steps": [["wait", 500], ["expect", {"owner": 2}]]})
-    assert problem == 'at step 2 ["expect", {"owner": 2}]: owner is 0, expected 2'
+    assert problem == 'at step 2 ["expect", {"owner": 2}]: owner is nodeA, expected nodeC'
 
 
 def test_unknown_step_fails() -> None:
