@@ -346,7 +346,10 @@ def _print_summary(
         echo(f"  try        {service.example_request(shell, first.url)}")
         if conditions.classroom:
             echo(f"  watch      {shell.follow_log(os.path.relpath(first.log, ROOT))}")
-            echo(f"  break      {shell.script('break', service.name, 'partition', first.name)}")
+            # Only a lock dashboard can show the other side of a partition, so other services must
+            # keep the first node in the majority.
+            target = "leader" if service.name == "lock" else nodes[-1].name
+            echo(f"  break      {shell.script('break', service.name, 'partition', target)}")
     name = next(iter(plan)).name if len(plan) == 1 else "all"
     echo(f"\nLogs, PIDs and data: {RUN_DIR}{os.sep}<service>{os.sep}   Data is kept after a stop.")
     echo(f"Walkthrough: {shell.script('demo', name)}   Stop: {shell.script('stop', name)}")

@@ -2,10 +2,12 @@
 
     python proxies.py SERVICE
 
-The process runs one testkit proxy for each node and each peer port that the node may connect to.
+The process runs one testkit proxy for each node and each peer that the node may connect to.
 It polls the cluster's conditions file and configures the proxies to match. There is no control
 port, so injecting a fault requires write access to that file.
-Clients bypass the proxies.
+
+Clients bypass the proxies. So do a lock node's requests to the HTTP ports of its peers, which it
+sends only on behalf of clients. Each lock dashboard therefore shows both sides of a partition.
 """
 
 from __future__ import annotations
@@ -119,12 +121,12 @@ def serve(service: Service) -> None:
         (
             source.name,
             target.name,
-            proxy_class(f"{HOST}:{port}", max_waiting=MAX_WAITING_CONNECTIONS),
+            # The last port is the Raft port of a lock node, and the only port of any other node.
+            proxy_class(f"{HOST}:{target.ports[-1]}", max_waiting=MAX_WAITING_CONNECTIONS),
         )
         for source in nodes
         for target in nodes
         if source != target
-        for port in target.ports
     ]
     routes = {
         node.name: ",".join(

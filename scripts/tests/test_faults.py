@@ -77,6 +77,14 @@ def test_partition_restarts_real_cluster_behind_proxies(sandbox: Sandbox) -> Non
     assert "Watch for" in run_ok(sandbox, "break.sh lock partition node1")
     wait_until(lambda: leader_seen_by(0) is None)
     wait_until(lambda: leader_seen_by(1) in ("node2", "node3"))
+
+    # The dashboard of the isolated node shows the other side's election.
+    def new_leader_is_visible() -> bool:
+        with local_opener().open(f"http://127.0.0.1:{sandbox.port_base}/nodes") as response:
+            _, *others = json.load(response)["nodes"]
+        return any(node.get("status", {}).get("state") == "LEADER" for node in others)
+
+    wait_until(new_leader_is_visible)
     pids_during_partition = sandbox.pids("lock")
 
     run_ok(sandbox, "break.sh lock heal")

@@ -268,9 +268,14 @@ function isUpToDate() {
   return nodes.length === 0 || (leaderId !== null && leaderId === (findLeader(nodes)?.id ?? leaderId));
 }
 
+/** Return whether the node `id` reports that it has no link to the node `peerId`. */
+function isCut(id, peerId) {
+  return nodes.find((node) => node.id === id)?.status?.peers.some((peer) => peer.id === peerId && !peer.connected);
+}
+
 draw(() => html`
   <${Frame} name="Lock manager" node=${nodes[0]?.id} live=${live} health=${assessHealth(nodes)}>
-    ${nodes[0]?.status.classroom && html`<${RaftDiagram} live=${live} ids=${nodes.map(({ id }) => id).sort()} />`}
+    ${nodes[0]?.status.classroom && html`<${RaftDiagram} live=${live} ids=${nodes.map(({ id }) => id).sort()} isCut=${isCut} />`}
     <div class="columns"><${Nodes} /><${RecentEvents} /></div>
     <${Stale} when=${live.state === "live" && !isUpToDate()} reason="this node is not in contact with a leader">
       <${Waits} />

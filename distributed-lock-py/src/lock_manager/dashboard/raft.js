@@ -16,7 +16,7 @@ const LANE_OFFSET = 9; // Keeps messages in opposite directions apart.
 const LOG_COLUMNS = { wide: 12, narrow: 6 };
 const TERM_COLORS = 8;
 
-/** The Raft section. `ids` lists the cluster's nodes, and `live` is the dashboard's connection. */
+/** The Raft section. `ids` lists the cluster's nodes, `live` is the dashboard's connection, and `isCut` tests a link. */
 export class RaftDiagram extends Component {
   #reports = new Map(); // By node ID: the last response of GET /raft, and `at`, the time at which it arrived.
   #pollingIds = new Set();
@@ -49,7 +49,7 @@ export class RaftDiagram extends Component {
     setTimeout(() => this.#pollingIds.delete(id), delayMs);
   }
 
-  render({ ids }) {
+  render({ ids, isCut }) {
     const now = performance.now();
     const nodes = ids.map((id, i) => {
       const report = this.#reports.get(id);
@@ -62,11 +62,12 @@ export class RaftDiagram extends Component {
     return html`
       <section aria-labelledby="raft">
         <div class="head"><h2 id="raft">Raft</h2>
-          <span class="soft">A ring shows the time until the node starts an election, or until the leader's next heartbeat.</span>
+          <span class="soft">A ring shows the time until the node starts an election, or until the leader's next heartbeat. A dashed link is down.</span>
         </div>
         <div class="columns">
           <svg class="raft" viewBox="0 0 ${SIZE.width} ${SIZE.height}" role="group" aria-label="Nodes and messages">
-            ${nodes.flatMap((from, i) => nodes.slice(i + 1).map((to) => html`<line x1=${from.x} y1=${from.y} x2=${to.x} y2=${to.y} />`))}
+            ${nodes.flatMap((from, i) => nodes.slice(i + 1).map((to) => html`
+              <line class=${isCut(from.id, to.id) || isCut(to.id, from.id) ? "cut" : ""} x1=${from.x} y1=${from.y} x2=${to.x} y2=${to.y} />`))}
             ${nodes.map((node) => html`<${NodeCircle} key=${node.id} node=${node} />`)}
             ${nodes.flatMap((node) => (node.report?.messages ?? []).map((message) =>
               html`<${MessageInFlight} message=${message} from=${node} to=${nodes.find(({ id }) => id === message.to)} />`))}
