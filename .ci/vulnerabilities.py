@@ -33,7 +33,7 @@ def pins() -> list[str]:
         {
             line.partition(";")[0].strip()
             for line in lines
-            if line.strip() and not line.startswith("#")
+            if line.strip() and not line.startswith(("#", "sys @ "))  # See PYTHON_CHECK in pins.py.
         }
     )
 

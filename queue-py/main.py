@@ -22,7 +22,10 @@ def exit_immediately(*_: object) -> None:
 
 if __name__ == "__main__":
     if sys.version_info < MIN_PYTHON:
-        sys.exit(f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}.")
+        sys.exit(
+            f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}. "
+            "Get it from https://www.python.org/downloads/ and install the requirements with it."
+        )
 
     # A subcommand keeps the default handlers, so that an interrupted one does not report success.
     if not (sys.argv[1:] and sys.argv[1][:1].isalpha()):

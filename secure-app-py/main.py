@@ -26,7 +26,10 @@ def exit_immediately(*_: object) -> None:
 
 if __name__ == "__main__":
     if sys.version_info < MIN_PYTHON:
-        sys.exit(f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}.")
+        sys.exit(
+            f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}. "
+            "Get it from https://www.python.org/downloads/ and install the requirements with it."
+        )
 
     # Only a server needs these handlers. Other commands keep the default signal behavior.
     if not sys.argv[1:] or sys.argv[1].startswith("-") or sys.argv[1] in ("serve", "witness"):

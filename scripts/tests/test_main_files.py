@@ -69,15 +69,33 @@ def test_missing_dependency_is_reported_with_the_install_command(
 @pytest.mark.parametrize("minor", [8, 9, 10])
 @pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
 def test_old_python_is_reported(directory: str, package_name: str, module: str, minor: int) -> None:
+    message = _failure_message(_find_old_python(minor), ROOT / directory / "main.py")
+    assert "Python 3.11 or newer" in message
+    assert "python.org/downloads" in message
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("directory", "minor"),
+    [("distributed-lock-py", 8), ("queue-py", 9), ("cache-py", 10), ("secure-app-py", 10)],
+)
+def test_pip_reports_old_python_as_the_manual_quotes(directory: str, minor: int) -> None:
+    pip = [_find_old_python(minor), "-m", "pip", "install", "--no-index"]
+    message = _failure_message(*pip, "-r", ROOT / directory / "requirements.txt")
+    assert "Python 3.11 or newer" in message
+    assert message.rpartition("] ")[2] in (ROOT / "docs/troubleshooting.md").read_text("utf-8")
+
+
+def _find_old_python(minor: int) -> Path:
     python = next(Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python3"), None)
     if python is None:
         pytest.skip(f"pyenv has no Python 3.{minor}")
-    assert "Python 3.11 or newer" in _failure_message(python, ROOT / directory / "main.py")
+    return python
 
 
 def _failure_message(*command: str | Path) -> str:
     """Run a command that must fail with a single line on stderr, and return that line."""
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert result.returncode == 1
-    (message,) = result.stderr.splitlines()
+    (message,) = result.stderr.strip().splitlines()
     return message
