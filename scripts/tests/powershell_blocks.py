@@ -65,11 +65,13 @@ def collect_blocks() -> list[PowerShellBlock]:
 
 
 def _is_for_both_shells(block: CodeBlock) -> bool:
-    """Return whether a bash block starts nodes manually, which must also work in PowerShell."""
+    """Return whether a bash block starts nodes or Locust, which must also work in PowerShell."""
     return (
         block.language in SHELL_LANGUAGES
         and block.page.endswith("README.md")
-        and re.fullmatch(r"(cd .*\n|pip .*\n)*(python main\.py [^#$\n]*\n)+", block.text)
+        and re.fullmatch(
+            r"(cd .*\n|pip .*\n)*(python (\S*main\.py|-m locust) [^#$\n]*\n)+", block.text
+        )
         is not None
     )
 

@@ -106,7 +106,7 @@ def read_until(text, process):
 
 
 def test_recipe_and_health_check_with_installed_cluster(checkout):
-    install, dev, recipe = shell_lines("recipes/README.md")
+    install, dev, recipe = shell_lines("recipes/README.md", "Recipes")
     (status,) = shell_lines("deploy/monitoring.md", "Check health")
     checkout.shell(install)
     with checkout.background(f"{dev} --port={checkout.port_base}") as cluster:
