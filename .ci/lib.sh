@@ -182,7 +182,8 @@ pytest_in() {
   shift
   SSL_CERT_FILE=/dev/null "$environment/bin/python" -m testkit.supervisor \
     "$environment/bin/python" -m pytest -q -n "${TEST_WORKERS:-3}" --dist loadfile --max-worker-restart=0 \
-    -p testkit.hangs -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection --hypothesis-profile=ci "$@"
+    -p testkit.hangs -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection --hypothesis-profile=ci \
+    --suite=full "$@"
 }
 
 # check_clients VERSION: run the client tests, because the clients run in the application's Python.

@@ -20,7 +20,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--suite",
         choices=("quick", "remaining", "full"),
-        default="full",
         help="Run the tests without the `full` marker (quick), with it (remaining), or all (full).",
     )
 
@@ -36,7 +35,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Deselect the tests that do not belong to the selected suite."""
     suite = config.getoption("suite")
     named_paths = [Path(argument.partition("::")[0]) for argument in config.args]
-    if suite == "full" or all(path.is_file() for path in named_paths):
+    if suite in (None, "full") or all(path.is_file() for path in named_paths):
         return
     quick = [item for item in items if item.get_closest_marker("full") is None]
     remaining = [item for item in items if item.get_closest_marker("full") is not None]

@@ -2,10 +2,9 @@
 
 from importlib.util import find_spec
 
-import pytest
-
 if find_spec("testkit") is None:
-    raise pytest.UsageError(
-        "these tests need testkit/ and the top-level pyproject.toml: run ./scripts/test.sh in a "
-        "clone of the whole repository"
+    # Any other exception would be printed with a traceback.
+    raise SystemExit(
+        "These tests need testkit/ and testkit/requirements.txt, so run them in a clone of the "
+        "whole repository."
     )

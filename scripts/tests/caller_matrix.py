@@ -28,6 +28,7 @@ def prepare_environment(uv, python):
     options = ["--no-project", "--allow-existing", "--no-python-downloads"]
     subprocess.run([uv, "-q", "venv", *options, "--python", python, environment], check=True)
     files = ["-r", "distributed-lock-py/requirements.txt", "-r", "testkit/requirements-callers.txt"]
+    files += ["-r", "testkit/requirements.txt"]
     subprocess.run([uv, "-q", "pip", "install", "-p", environment, *files], cwd=ROOT, check=True)
     return environment / "bin/python"
 

@@ -85,7 +85,8 @@ def shell_commands(page: str, heading: str = "") -> list[tuple[str, str]]:
         for line in map(str.strip, joined.splitlines()):
             if response := re.match(r"#\s+(?:\d{3} )?(\{.*\})", line):
                 commands[-1] = commands[-1][0], response[1]
-            elif line and not line.startswith(("#", *_SETUP_COMMANDS)):
+            # A bare `pytest` would run this suite recursively. test_plain_pytest.py covers it.
+            elif line not in ("", "pytest") and not line.startswith(("#", *_SETUP_COMMANDS)):
                 commands.append((line, ""))
     assert commands, f"no commands in {page} {heading}"
     return commands

@@ -30,6 +30,7 @@ TESTED_ELSEWHERE = {
     ("distributed-lock-py/docs/http.md", "A complete election"): "test_lock_manuals.py",
     ("distributed-lock-py/docs/owners.md", ""): "the lock manager's test_manual_patterns.py",
     ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
+    ("secure-app-py/README.md", "Run the tests"): "test_plain_pytest.py",
 }
 
 

@@ -5,9 +5,10 @@ from importlib.util import find_spec
 import pytest
 
 if find_spec("testkit") is None:
-    raise pytest.UsageError(
-        "these tests need testkit/ and pyproject.toml of the whole repository:"
-        " run them in a clone of it, with ./scripts/test.sh"
+    # Any other exception would be printed with a traceback.
+    raise SystemExit(
+        "These tests need testkit/ and testkit/requirements.txt, so run them in a clone of the "
+        "whole repository."
     )
 
 from store_support.asvs import read_evidence
