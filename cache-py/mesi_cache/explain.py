@@ -1,4 +1,4 @@
-"""Explanations of line transitions and messages in textbook MESI terms, for classroom logs."""
+"""Explanations of requests, line transitions and messages in textbook MESI terms, for the log."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from mesi_cache.core.messages import (
     OwnerWrite,
     Put,
 )
-from mesi_cache.core.step import Transition
+from mesi_cache.core.step import Found, Response, Transition, WriteResult
+from mesi_cache.log_labels import redact_long_key
 
 NameLookup = Callable[[str], str]  # Maps a member name to its node ID.
 
@@ -43,6 +44,16 @@ _REASONS = {
 def mesi_letter(state: str) -> str:
     """Return the MESI letter for a stable or transient state."""
     return _STABLE_STATE.get(state, state)
+
+
+def describe_response(key: str, response: Response) -> str:
+    """Describe a served request without its value, as in `READ key=city hit state=M`."""
+    key = redact_long_key(key)
+    if isinstance(response, WriteResult):
+        return f"WRITE key={key} {response.outcome.status} version={response.outcome.version}"
+    if isinstance(response, Found):
+        return f"READ key={key} {'hit' if response.hit else 'miss'} state={response.state}"
+    return f"READ key={key} absent"
 
 
 def describe_transition(transition: Transition) -> str | None:

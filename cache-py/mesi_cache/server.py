@@ -10,6 +10,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 
 from mesi_cache import config
 from mesi_cache.node.lifecycle.resources import MemberResources
@@ -58,9 +59,8 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
     member = Member(resources, halt, max_connections=max_connections)
     if (node := await member.start(stop)) is not None:
         process.tune_garbage_collector()
-        health_log = HealthLog(node.not_ready_reason, node.warnings)
-        await stop.wait()
-        health_log.stop()
+        with closing(HealthLog(node.not_ready_reason, node.warnings)):
+            await stop.wait()
         if node.has_refused:
             return 2
     if halted.is_set():

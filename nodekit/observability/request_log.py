@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Mapping
 
-from .logs import RateLimitedLogger, one_line
+from .logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -47,8 +47,7 @@ def log_limit(description: str) -> None:
 
     The description identifies the limit, so it must not vary from one request to the next.
     """
-    if text := _recent_limits.filter(description, time.monotonic()):
-        log.warning("%s", one_line(text), extra={"event": "limit_reached"})
+    _recent_limits.log(log, description, event="limit_reached")
 
 
 def log_refusal(status: int, body: bytes) -> None:

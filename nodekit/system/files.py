@@ -131,6 +131,12 @@ def sync(descriptor: int) -> None:
     getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
+def flush_and_sync(file: IO[bytes]) -> None:
+    """Make everything that was written to a buffered file durable."""
+    file.flush()
+    sync(file.fileno())
+
+
 def sync_directory(path: Path) -> None:
     """Make changes to a directory's entries durable. Windows does not need this."""
     if sys.platform == "win32":
@@ -200,8 +206,7 @@ def write_durably(
             if template is not None:
                 copy_mode_and_owner(file.fileno(), template.stat())
             file.write(content)
-            file.flush()
-            sync(file.fileno())
+            flush_and_sync(file)
         replace(temporary, path)
     except OSError:
         temporary.unlink(missing_ok=True)
@@ -254,8 +259,7 @@ def write_private(path: Path, content: bytes) -> None:
         with os.fdopen(descriptor, "wb") as file:
             make_private(temporary)
             file.write(content)
-            file.flush()
-            sync(file.fileno())
+            flush_and_sync(file)
         rename(temporary, path)
     finally:
         unlink(temporary, missing_ok=True)

@@ -7,18 +7,16 @@ is installed.
 from __future__ import annotations
 
 import socket
-import sys
+
+# Without SO_REUSEADDR, connections in TIME_WAIT would make a port appear in use. On Windows, that
+# option would allow binding to a port that is in use, and only Windows has the exclusive option.
+LISTEN_OPTION: int = getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR)
 
 
 def bind_error(port: int) -> OSError | None:
     """Return the error that binding to 127.0.0.1:`port` raises, or None if the port is free."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        if sys.platform == "win32":
-            # On Windows, SO_REUSEADDR would allow binding to a port that is in use.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
-        else:
-            # Without this option, connections in TIME_WAIT would make the port appear in use.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, LISTEN_OPTION, 1)
         try:
             probe.bind(("127.0.0.1", port))
         except OSError as error:

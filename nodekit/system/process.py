@@ -24,6 +24,7 @@ from ..config.addresses import Address
 from ..config.settings import ConfigError, HelpRequested, NodeConfig
 from ..observability.logs import one_line
 from . import remedies, systemd
+from .ports import LISTEN_OPTION
 
 if sys.platform != "win32":
     import resource
@@ -201,10 +202,7 @@ def _bind_once(address: Address, flag: str) -> socket.socket:
         error_type = MissingAddressError if isinstance(exc, socket.gaierror) else ConfigError
         raise error_type(f"{flag}: cannot use {address}: {exc.strerror or exc}") from exc
     try:
-        if sys.platform == "win32":
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
-        else:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, LISTEN_OPTION, 1)
         listener.bind(sockaddr)
         listener.listen(1024)  # Listen now, so that a second node on this port fails at startup.
         listener.setblocking(False)

@@ -70,7 +70,7 @@ def test_lasting_changes_of_health_are_logged_once(
         for duration_s, reason, warnings in phases:
             node.reason, node.warnings = reason, warnings
             await asyncio.sleep(duration_s)
-        health_log.stop()
+        health_log.close()
         node.reason = "stopping"
         await asyncio.sleep(20)
 

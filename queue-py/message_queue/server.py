@@ -11,7 +11,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import cache, partial
 from typing import get_args
@@ -189,9 +189,8 @@ async def start_node(
         _log_start(config)
 
         # 7. Serve until a signal arrives or a fault halts the node.
-        health_log = HealthLog(service.not_ready_reason, node.warnings)
-        await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
-        health_log.stop()
+        with closing(HealthLog(service.not_ready_reason, node.warnings)):
+            await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
         stop.cancel()
         await _shut_down(node, http_server, streams, peer_proxy)
         return 1 if node.halted.done() else 0

@@ -37,11 +37,18 @@ CURL_AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
 async def test_lock_readme(tmp_path):
     with ManualRunner("lock", tmp_path) as runner:
         await runner.run_examples("distributed-lock-py/README.md")
+        for node in runner.nodes.values():
+            await node.wait_log("granted to klien-A, fencing token 1")
+            await node.wait_log("kunci-raft: released by klien-A")
 
 
 async def test_queue_readme_clients_and_tokens(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
         await runner.run_examples("queue-py/README.md")
+        logs = "".join(log.read_text() for log in tmp_path.glob("node?.log"))
+        for verb in ("stored", "delivered", "acknowledged"):
+            assert f"{verb} {runner.replacements['b-400-1-cdf8']}" in logs
+        assert "isi pesan baru" not in logs
         await runner.run_examples("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
         await run_consumer_examples(runner)
 
@@ -106,6 +113,9 @@ async def test_cache_readme_and_membership_changes(tmp_path):
     with SessionRunner("cache", tmp_path) as runner:
         await runner.run_examples("cache-py/README.md")
         await runner.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
+        await runner.nodes["nodeA"].wait_log("WRITE key=nama-kota done version=2")
+        await runner.nodes["nodeB"].wait_log("READ key=nama-kota miss state=S")
+        assert "Balikpapan" not in (tmp_path / "nodeA.log").read_text()
         await runner.run_examples("cache-py/docs/http.md", "Repeating a change safely")
         await runner.run(START_JOINING_NODE)
         await runner.wait_for_membership("/members", 3)
@@ -137,6 +147,11 @@ async def test_store_readme_with_openssl_certificate(tmp_path):
             await runner.run(*step)
         await wait_for_replica(runner, "https://127.0.0.1:8000")
         await runner.run_examples("secure-app-py/README.md", "First values")
+        for name, node in runner.nodes.items():
+            await node.wait_log("kunci1 has version 1")
+            log = (tmp_path / f"{name}.log").read_text()
+            assert "berhasil" not in log
+            assert "token-admin-123" not in log
         await runner.run_examples("secure-app-py/docs/policies.md")
         await runner.run_examples("secure-app-py/docs/http.md")
 

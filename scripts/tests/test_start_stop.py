@@ -150,7 +150,6 @@ def test_forbidden_port_is_not_reported_as_in_use(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(socket, "socket", ForbiddenSocket)
     assert describe_conflict(8000) == "requires root privileges on this system"
     monkeypatch.setattr(sys, "platform", "win32")
-    monkeypatch.setattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR, raising=False)
     assert "is reserved by Windows" in str(describe_conflict(8000))
 
 

@@ -48,13 +48,6 @@ def describe_decision(
     record.
     """
     location = "on this disk" if alone else "on both disks"
-    return (
-        f"record {seq} is {location} and is now committed: {describe_changes(changes, format_key)}"
-    )
-
-
-def describe_changes(changes: Sequence[Change], format_key: Callable[[str], str]) -> str:
-    """Summarize a record's changes."""
     parts = []
     for change in changes:
         match change:
@@ -70,7 +63,8 @@ def describe_changes(changes: Sequence[Change], format_key: Callable[[str], str]
                 parts.append(f"new rules for {role}")
             case _:
                 pass
-    return ", ".join(parts) or "internal changes only"
+    summary = ", ".join(parts) or "internal changes only"
+    return f"record {seq} is {location} and is now committed: {summary}"
 
 
 def describe_message(message: Message) -> str | None:

@@ -13,7 +13,7 @@ import socket
 import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
 from secure_store.api.pipeline import access
@@ -157,15 +157,14 @@ async def serve(config: Config, listening_socket: socket.socket, locks: ExitStac
             node.engine.start(node.writer, node.links, restored.unapplied, restored.effects)
             node.start_background_tasks()
             http_server, listener = await listen(node, listening_socket)
-            health_log = HealthLog(node.health.not_ready_reason, node.health.readiness_warnings)
-            await outcome.wait(stop)
+            with closing(HealthLog(node.health.not_ready_reason, node.health.readiness_warnings)):
+                await outcome.wait(stop)
 
             # 7. Stop. After damage or the loss of a file, continue with step 3.
-            health_log.stop()
             has_stopped = await shut_down(node, http_server, listener)
         if not (has_stopped and await close_files(node, database, outcome, stop, locks)):
             break
-        del node, database, restored, http_server, listener, health_log  # Free the caches.
+        del node, database, restored, http_server, listener  # Free the caches.
 
     faults = [*outcome.faults, *filter(None, [outcome.damage])]
     for fault in faults:

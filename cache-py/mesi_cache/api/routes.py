@@ -11,6 +11,7 @@ program's executable may not be a Python interpreter.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -19,7 +20,7 @@ from typing import Any, Literal, cast
 import msgspec
 
 from mesi_cache.api import compound, responses, schemas
-from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
+from mesi_cache.api.responses import batch_item, response_body, unavailable
 from mesi_cache.api.schemas import check_key, convert, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
@@ -33,12 +34,14 @@ from mesi_cache.core.stored_form import (
     wrap_bytes,
 )
 from mesi_cache.errors import ListingUnsupportedError
+from mesi_cache.explain import describe_response
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
 from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
+from mesi_cache.vendor.nodekit.observability.logs import PacedLog
 from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
@@ -68,6 +71,7 @@ class Handlers:
         scheme: "http" or "https", used to complete member addresses.
         secret: The cluster secret, which is required for membership changes.
         offload_parsing: Whether a child process may parse large bodies. Embedded nodes disable it.
+        log_level: The level at which reads and writes of single keys are logged.
     """
 
     def __init__(
@@ -78,7 +82,9 @@ class Handlers:
         secret: ClusterSecret | None,
         *,
         offload_parsing: bool = False,
+        log_level: int = logging.INFO,
     ) -> None:
+        self._log = PacedLog(logging.getLogger(__name__), log_level)
         self._offload_parsing = offload_parsing
         self._service = service
         self._metrics = metrics
@@ -92,10 +98,12 @@ class Handlers:
         key, stored_key = _parse_read_target(request.target)
         hit = self._service.lookup(stored_key)
         if hit is not None:
-            request.respond(_encode(read_body(key, hit)))
+            request.respond(self._encode_response(key, None, hit))
         else:
             self._service.begin(
-                stored_key, None, _ResponseWriter(request, key, None, self._metrics)
+                stored_key,
+                None,
+                _ResponseWriter(request, key, None, self._metrics, self._encode_response),
             )
 
     def prepare_read(self, target: str) -> PreparedRead | None:
@@ -108,7 +116,17 @@ class Handlers:
 
     def _encode_hit(self, key: str, stored_key: str) -> bytes | None:
         hit = self._service.lookup(stored_key)
-        return None if hit is None or hit.value == UNREADABLE else _encode(read_body(key, hit))
+        return (
+            None
+            if hit is None or hit.value == UNREADABLE
+            else self._encode_response(key, None, hit)
+        )
+
+    def _encode_response(self, key: str, operation: Operation | None, response: Response) -> bytes:
+        """Log the result of a request for one key, and return the body or raise `ApiError`."""
+        if self._log.admit() and not isinstance(response, Unavailable):
+            self._log.write(describe_response(key, response))
+        return _encode(response_body(key, operation, response))
 
     def write(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
@@ -141,7 +159,7 @@ class Handlers:
         if idempotency_key is not None:
             return self._apply_write(request, key, operation, idempotency_key)
         write_id = queried_write_id(request.target)
-        writer = _ResponseWriter(request, key, operation, self._metrics)
+        writer = _ResponseWriter(request, key, operation, self._metrics, self._encode_response)
         self._service.begin(shorten_key(key), operation, writer, write_id)
         return None
 
@@ -161,7 +179,7 @@ class Handlers:
         response = await self._service.change(
             shorten_key(key), operation, idempotency_key, write_id
         )
-        request.respond(_encode(response_body(key, operation, response)))
+        request.respond(self._encode_response(key, operation, response))
 
     async def touch(self, request: Request) -> None:
         """Handle `POST /touch`."""
@@ -391,11 +409,17 @@ def _reject_idempotency_key(request: Request) -> None:
 class _ResponseWriter:
     """A `service.Listener` that records the latency and sends the result as the HTTP response."""
 
-    __slots__ = ("_key", "_metrics", "_operation", "_request", "_started_ms")
+    __slots__ = ("_encode", "_key", "_metrics", "_operation", "_request", "_started_ms")
 
     def __init__(
-        self, request: Request, key: str, operation: Operation | None, metrics: Metrics
+        self,
+        request: Request,
+        key: str,
+        operation: Operation | None,
+        metrics: Metrics,
+        encode: Callable[[str, Operation | None, Response], bytes],
     ) -> None:
+        self._encode = encode
         self._request = request
         self._key = key
         self._operation = operation
@@ -411,6 +435,6 @@ class _ResponseWriter:
             latency = self._metrics.miss_ms if operation is None else self._metrics.write_ms
             latency.observe(now_ms() - self._started_ms)
         try:
-            self._request.respond(_encode(response_body(self._key, operation, response)))
+            self._request.respond(self._encode(self._key, operation, response))
         except ApiError as error:
             self._request.reject(error)

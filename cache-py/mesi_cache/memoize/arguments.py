@@ -292,10 +292,6 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
     return None if attributes is None else tuple(field.name for field in attributes if field.eq)
 
 
-def _has_fields(cls: Any) -> bool:
-    return field_names(cls) is not None
-
-
 @cache
 def _encodes_as_plain_object(cls: Any) -> bool:
     """Return whether `cls` encodes as a JSON object with exactly its comparison fields."""
@@ -376,7 +372,7 @@ def _expected_types_cached(annotation: Any) -> ExpectedTypes:
             if values == {int} and not issubclass(cls, Flag)
             else UNANNOTATED
         )
-    if not _has_fields(cls):
+    if field_names(cls) is None:
         return UNANNOTATED
     return ExpectedTypes(array=cls) if issubclass(cls, tuple) else ExpectedTypes(object=cls)
 

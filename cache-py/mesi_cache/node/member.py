@@ -224,6 +224,7 @@ class Member:
             config.scheme,
             config.cluster_secret,
             offload_parsing=not self.resources.is_embedded,  # That starts a child process.
+            log_level=logging.DEBUG if self.resources.is_embedded else logging.INFO,
         )
         all_routes = (*build_routes(handlers), *self._routes)
         self._server.serve(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 
 from mesi_cache import explain
@@ -11,6 +10,7 @@ from mesi_cache.core.messages import Message
 from mesi_cache.core.step import Transition
 from mesi_cache.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.observability.explain import Explainer
+from mesi_cache.vendor.nodekit.observability.logs import PacedLog
 
 TRANSITIONS_PER_S = 50
 
@@ -34,9 +34,9 @@ _LABELS = {
 class TransitionLogger:
     """A logger for messages such as `INVALIDATE key=city S->I from=nodeA`.
 
-    It writes at most `TRANSITIONS_PER_S` messages per second, so that logging cannot slow down a
-    busy node. At the `lecture` log level, it explains every transition and peer message in a
-    sentence instead.
+    It pauses while there are more than `TRANSITIONS_PER_S` transitions per second, so that logging
+    cannot slow down a busy node. At the `lecture` log level, it explains every transition and peer
+    message in a sentence instead.
     """
 
     def __init__(
@@ -53,14 +53,11 @@ class TransitionLogger:
             node_id_of: Maps a member name to its node ID.
         """
         self._publish = publish
-        self._level = level
         self._node_id_of = node_id_of
-        self._log = logging.getLogger("mesi_cache.transitions")
-        self._explainer = Explainer(self._log, publish)
+        log = logging.getLogger("mesi_cache.transitions")
+        self._explainer = Explainer(log, publish)
         self.explains = self._explainer.enabled
-        self._window_start_s = 0.0
-        self._remaining = 0
-        self._skipped = 0
+        self._log = PacedLog(log, level, TRANSITIONS_PER_S)
 
     def log_transition(self, transition: Transition) -> None:
         """Publish and log one transition. Skip internal transitions, which have no label."""
@@ -79,29 +76,14 @@ class TransitionLogger:
         if self.explains:
             if (text := explain.describe_transition(transition)) is not None:
                 self._explainer.step(f"{text} ({label})")
-        elif self._may_log():
+        elif self._log.admit():
             source_text = f" from={transition.caused_by}" if transition.caused_by else ""
             before = explain.mesi_letter(transition.before)
             after = "M" if label == "UPGRADE" else explain.mesi_letter(transition.after)
             key = redact_long_key(transition.key)
-            self._log.log(self._level, "%s key=%s %s->%s%s", label, key, before, after, source_text)
+            self._log.write(f"{label} key={key} {before}->{after}{source_text}")
 
     def log_message(self, member: str, message: Message) -> None:
         """Explain an outgoing message. This is used only at the `lecture` log level."""
         if (text := explain.describe_message(member, message, self._node_id_of)) is not None:
             self._explainer.step(text)
-
-    def _may_log(self) -> bool:
-        """Return whether the rate limit allows another message, and count the message if so."""
-        if not self._log.isEnabledFor(self._level):
-            return False
-        now_s = time.monotonic()
-        if now_s >= self._window_start_s + 1:
-            if self._skipped:
-                self._log.log(self._level, "… and %d more transitions", self._skipped)
-            self._window_start_s, self._remaining, self._skipped = now_s, TRANSITIONS_PER_S, 0
-        if self._remaining <= 0:
-            self._skipped += 1
-            return False
-        self._remaining -= 1
-        return True

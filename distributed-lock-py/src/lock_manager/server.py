@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 
 from lock_manager import __version__
@@ -308,11 +308,10 @@ class _Server:
         return exit_code
 
     async def _wait_for_end(self, node: LockNode) -> int | None:
-        health_log = HealthLog(node.monitor.not_ready_reason, node.monitor.warnings)
-        stop_task = asyncio.ensure_future(self._stop_event.wait())
-        await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
-        stop_task.cancel()
-        health_log.stop()
+        with closing(HealthLog(node.monitor.not_ready_reason, node.monitor.warnings)):
+            stop_task = asyncio.ensure_future(self._stop_event.wait())
+            await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
+            stop_task.cancel()
         if not node.halted.done():
             log.info("stopping", extra={"event": "stopping"})
             return 0

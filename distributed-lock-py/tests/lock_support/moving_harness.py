@@ -131,7 +131,7 @@ class MovingHarness(RegisterHarness):
             and all(
                 stored_addresses[moved_id] == self.addresses[moved_id] for moved_id in self.moved
             )
-            and core.state.log.durable_index >= core.configuration_index
+            and core.state.log.durable_index >= core.state.members.index
         )
 
     def move(self, generation: int, nodes: list[int], known_addresses: dict[int, str]) -> None:

@@ -108,7 +108,7 @@ class IdentifiedNode(RaftNode):
     def knows_all_stores(self) -> bool:
         """Whether the committed configuration contains the store ID of every member."""
         core = self.core
-        return core.commit_index >= core.configuration_index and all(
+        return core.commit_index >= core.state.members.index and all(
             member.store_id for member in core.configuration.members
         )
 
@@ -190,7 +190,7 @@ class WipeHarness(RegisterHarness):
             # leader records the new one.
             result = core.remove(node_id)
             self.removed = self.removed or not isinstance(result, Rejected)
-        elif member.voter and core.commit_index >= core.configuration_index:
+        elif member.voter and core.commit_index >= core.state.members.index:
             self.wiped_node_id = None
             self.world.coverage.hit("disks replaced")
             return

@@ -1,4 +1,4 @@
-"""Log lines that explain replication decisions, and the slow timings of classroom mode.
+"""Log lines that explain requests and replication decisions, and the timings of classroom mode.
 
 Classroom mode (`--classroom`) slows a cluster down, so that students can follow it in the log.
 """
@@ -9,6 +9,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from msgspec.structs import replace
 
+from message_queue.core.delivery.message import Verdict
+from message_queue.core.delivery.results import AckVerdicts, AllAcked, Produced, Result
+from message_queue.core.ids import message_id
+from message_queue.core.operations import Operation, Settle, SettledRuns
 from message_queue.core.replication import Committed, CoreEvent, ReplicationConfig
 from message_queue.vendor.nodekit.observability.explain import Explainer
 
@@ -28,6 +32,28 @@ MAX_QUEUE_NAMES = 3
 def with_classroom_timings(config: ReplicationConfig) -> ReplicationConfig:
     """Return a copy of `config` with the timings of classroom mode."""
     return replace(config, **CLASSROOM_TIMINGS)
+
+
+def describe_messages(first_id: str, count: int) -> str:
+    """Name the messages of one request, as in `b-400-1-cdf8 and 9 more`."""
+    return first_id if count == 1 else f"{first_id} and {count - 1} more"
+
+
+def describe_commit(op: Operation, result: Result | None) -> str | None:
+    """Describe a committed produce or ack, without bodies or receipts. Otherwise return None."""
+    match op, result:
+        case _, Produced(queue, ids, duplicates):
+            note = f" ({len(duplicates)} already stored)" if duplicates else ""
+            return f"queue {queue}: stored {describe_messages(ids[0].decode(), len(ids))}{note}"
+        case Settle(partition, lsns), AllAcked() | AckVerdicts([(Verdict.DONE, _)]):
+            return f"acknowledged {describe_messages(message_id(partition, lsns[0]), len(lsns))}"
+        case _, AckVerdicts(verdicts):
+            count = sum(length for verdict, length in verdicts if verdict is Verdict.DONE)
+            return f"acknowledged {count} message(s)"
+        case _, SettledRuns(count):
+            return f"acknowledged {count} message(s)"
+        case _:
+            return None
 
 
 _STEP_TEMPLATES = {
@@ -79,10 +105,8 @@ class ReplicationExplainer:
         For example: `jobs: leader nodeA -> nodeC, nodeA is not responding`.
         """
         previous = self._leaders.get(partition)
-        if previous == leader:
-            return
         self._leaders[partition] = leader
-        if previous is None:
+        if previous is None or previous == leader:
             return
         reachable = previous == self._me or previous in self._connected()
         previous_name = self._name(previous)

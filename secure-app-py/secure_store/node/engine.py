@@ -11,7 +11,6 @@ peer connection.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -75,8 +74,6 @@ from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMot
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 from secure_store.vendor.nodekit.system.tasks import halting
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -368,10 +368,10 @@ class StoreNode:
 
     def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
         """Handle a decided record. Return the sequence number of its audit entry, or 0."""
-        if self.explainer.enabled:
+        if self.explainer.results.admit(len(changes)):
             state = self.engine.state
             alone = state.is_primary and (state.degraded or not state.wants_replica)
-            self.explainer.step(
+            self.explainer.result(
                 explain.describe_decision(
                     position.seq, changes, self.audit_access.audit_key, alone=alone
                 )

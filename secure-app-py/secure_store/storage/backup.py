@@ -48,9 +48,9 @@ from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE, read_record
 from secure_store.vendor.nodekit.system.files import (
     create_directory,
+    flush_and_sync,
     make_private,
     replace,
-    sync,
     sync_directory,
     write_durably,
 )
@@ -143,8 +143,7 @@ def create(
                     f.write(chunk)
                     mac.update(chunk)
             f.write(mac.digest())
-            f.flush()
-            sync(f.fileno())
+            flush_and_sync(f)
         replace(temp_path, out)
         sync_directory(out.parent)
     except OSError as e:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from copy import copy
 from functools import partial
 
@@ -289,9 +289,8 @@ async def serve(
         if relay_socket is not None:
             await relay.start(relay_socket)
             log.info("relaying https://%s to the primary", config.relay_addr)
-        health_log = HealthLog(server.not_ready_reason, server.warnings)
-        await stop.wait()
-        health_log.stop()
+        with closing(HealthLog(server.not_ready_reason, server.warnings)):
+            await stop.wait()
         await relay.stop()
         await server.links.stop()
         await http_server.stop(DRAIN_TIMEOUT_S)

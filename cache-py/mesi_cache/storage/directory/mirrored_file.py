@@ -85,8 +85,7 @@ class MirroredFile(Generic[T]):
             # Overwriting needs one sync instead of two, which shortens a failover.
             with self._mirror_path.open("r+b") as mirror:
                 mirror.write(content.ljust(os.fstat(mirror.fileno()).st_size))
-                mirror.flush()
-                files.sync(mirror.fileno())
+                files.flush_and_sync(mirror)
         except (FileNotFoundError, PermissionError):  # Root may have left the file behind.
             files.write_durably(self._mirror_path, content)
         files.write_durably(self.path, content)

@@ -192,8 +192,7 @@ class CommitLog:
         try:
             await loop.run_in_executor(self._writer, write_log.prepare)
         except OSError as e:  # No space or file descriptors. Keep using this segment.
-            if text := self._log_limiter.filter(f"cannot create a log segment: {e}", loop.time()):
-                log.warning("%s", text)
+            self._log_limiter.log(log, f"cannot create a log segment: {e}")
             return None
         if write_log.has_backlog:  # Rotating now would split a frame across two segments.
             return None
@@ -221,8 +220,7 @@ class CommitLog:
         await loop.run_in_executor(self._writer, write_log.delete_obsolete_segments)
         for path in write_log.obsolete_segments[:1]:
             message = f"cannot delete {path}, will retry: the file is in use or protected"
-            if text := self._log_limiter.filter(message, loop.time()):
-                log.warning("%s", text)
+            self._log_limiter.log(log, message)
 
     def copy_to(self, directory: Path) -> None:
         """Copy all segments into `directory`. This blocks on disk I/O."""

@@ -152,9 +152,7 @@ class KeyTransfer:
             try:
                 result = await operation()
             except StoreUnavailableError as e:
-                now_s = asyncio.get_running_loop().time()
-                if text := self._log_limiter.filter(f"will retry: {e}", now_s):
-                    log.warning("%s", text)
+                self._log_limiter.log(log, f"will retry: {e}")
                 await asyncio.sleep(STORE_RETRY_S)
             else:
                 self._unsaved.apply_size_changes()

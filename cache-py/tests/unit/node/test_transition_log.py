@@ -4,31 +4,30 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from types import SimpleNamespace
 
 import pytest
 
 from mesi_cache.core.step import Transition
-from mesi_cache.node import transition_log
-from mesi_cache.node.transition_log import TRANSITIONS_PER_S, TransitionLogger
+from mesi_cache.node.transition_log import TransitionLogger
+from mesi_cache.vendor.nodekit.observability import logs
 
 
 def test_transitions_are_rate_limited(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [100.0]
-    monkeypatch.setattr(transition_log, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(logs, "monotonic", lambda: now_s[0])
     caplog.set_level(logging.INFO)
     published = []
     logger = TransitionLogger(lambda *_, **fields: published.append(fields["key"]))
-    for number in range(TRANSITIONS_PER_S + 25):
+    for number in range(logs.BURST_LINES + 25):
         logger.log_transition(Transition(f"k{number}", "S", "I", "inv", "nodeA"))
     assert caplog.messages[0] == "INVALIDATE key=k0 S->I from=nodeA"
-    assert len(caplog.messages) == TRANSITIONS_PER_S
+    assert len(caplog.messages) == logs.BURST_LINES + 1  # The last line announces the pause.
     now_s[0] += 1
     logger.log_transition(Transition("next", "M", "S", "fetch_keep", ""))
-    assert caplog.messages[-2:] == ["… and 25 more transitions", "DOWNGRADE key=next M->S"]
-    assert len(published) == TRANSITIONS_PER_S + 26  # Events are not rate limited.
+    assert caplog.messages[-1] == "DOWNGRADE key=next M->S"
+    assert len(published) == logs.BURST_LINES + 26  # Events are not rate limited.
 
 
 @pytest.mark.parametrize("prefix", ["", "django::1:django.contrib.sessions.cache"])

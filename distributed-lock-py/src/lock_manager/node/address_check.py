@@ -41,14 +41,11 @@ def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator
             if address.is_loopback and address not in (listen_addr, public_addr)
         ]
         if loopback_peers and not public_addr.is_loopback:
+            flag = "--peers" if kind == "raft" else "--peer_http_addrs"
             yield (
-                f"{_peers_flag(kind)}: {', '.join(loopback_peers)} is a loopback address, "
+                f"{flag}: {', '.join(loopback_peers)} is a loopback address, "
                 f"but this node is at {public_addr}"
             )
-
-
-def _peers_flag(kind: str) -> str:
-    return "--peers" if kind == "raft" else "--peer_http_addrs"
 
 
 def unlisted_member_warnings(config: Config, configuration: Configuration) -> list[str]:

@@ -218,6 +218,7 @@ class LockNode:
             repair=self._repair,
             on_unusable=partial(self.halt, code=None),
         )
+        self._last_index_at_start = self._core.state.log.last_index
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.admin = AdminOperations(
             self._core,
@@ -616,7 +617,9 @@ class LockNode:
         self._state.clock.advance_to(self._state.machine.now_ms)
         if self._state.machine.table.changed_locks:
             self.service.watches.publish(self._state.machine)
-        self._reporter.on_applied(batch, outcomes)
+        self._reporter.on_applied(
+            batch, outcomes, is_replay=entry.index <= self._last_index_at_start
+        )
 
     async def _highest_known_token(self) -> int:
         """Return the highest fencing token of which this node has a record.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from time import monotonic
 
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import Acquire, Batch, Command, ForceRelease
@@ -89,24 +88,25 @@ class Reporter:
             case TransferAborted(target):
                 log.warning("the leadership transfer to %s timed out", self._directory.name(target))
             case InvalidMessage(sender, problem):
-                self._log_error(f"ignored a message from peer {sender}: it {problem}")
+                self._rate_limiter.log(
+                    log, f"ignored a message from peer {sender}: it {problem}", logging.ERROR
+                )
             case PeerLostEntries(sender):
-                self._log_error(
+                self._rate_limiter.log(
+                    log,
                     f"{self._directory.name(sender) or f'peer {sender}'} lacks entries that it "
-                    "acknowledged, so it must copy the data from its peers."
+                    "acknowledged, so it must copy the data from its peers.",
+                    logging.ERROR,
                 )
             case _:
                 pass
 
-    def _log_error(self, message: str) -> None:
-        if (text := self._rate_limiter.filter(message, monotonic())) is not None:
-            log.error("%s", text)
-
-    def on_applied(self, batch: Batch, outcomes: Outcomes) -> None:
+    def on_applied(self, batch: Batch, outcomes: Outcomes, *, is_replay: bool) -> None:
         """Report an applied batch.
 
         All nodes report the same events, except that a node skips the entries it received in a
-        snapshot.
+        snapshot. `is_replay` marks a batch from before the node's start, whose grants would look
+        like new ones in the log.
         """
         metrics = self._metrics
         metrics.batches += 1
@@ -127,7 +127,8 @@ class Reporter:
             self._update_counters(reply)
         for resolution in outcomes.resolutions:
             self._update_counters(resolution.reply)
-        if self.explainer.enabled:
+        line_count = len(outcomes.replies) + len(outcomes.resolutions) + len(outcomes.expired)
+        if line_count and not is_replay and self.explainer.results.admit(line_count):
             self._explain(batch, outcomes)
         if self._events.has_subscribers or self._has_retained_event:
             self._has_retained_event = False
@@ -151,7 +152,7 @@ class Reporter:
             ),
         ):
             if text is not None:
-                self.explainer.step(text)
+                self.explainer.result(text)
 
     def _update_counters(self, reply: Reply | Queued) -> None:
         """Count a reply in the metrics. This hot path runs for every command on every node."""

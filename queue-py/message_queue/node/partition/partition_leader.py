@@ -47,6 +47,7 @@ from message_queue.core.delivery.results import (
 )
 from message_queue.core.delivery.revocations import Revocations
 from message_queue.core.delivery.topics import Matches
+from message_queue.core.ids import message_id
 from message_queue.core.messages import DiskState
 from message_queue.core.operations import (
     MAX_RESPONSE_BYTES,
@@ -81,6 +82,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
+from message_queue.node.explain import describe_commit, describe_messages
 from message_queue.node.partition.body_reader import BodyReader, ReadAhead
 from message_queue.node.partition.dead_letters import DeadLetterMover
 from message_queue.node.partition.drop_reporter import DropReporter
@@ -94,9 +96,11 @@ from message_queue.node.topics.publishing import MatchingNode, Publisher
 from message_queue.step_scheduler import resolve_future
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
+from message_queue.vendor.nodekit.observability.logs import PacedLog
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 log = logging.getLogger("message_queue.node.partition_leader")
+_activity_log = PacedLog(log)  # All partitions share one limit.
 
 COMMIT_TIMEOUT_S = 1.6
 """How long to wait for a commit before assuming that the quorum is lost."""
@@ -212,8 +216,11 @@ class PartitionLeader:
         The value is `_NEVER_MS` while only commits are pending. Commit timeouts need no deadline of
         their own, because ticks come several times per second.
         """
-        self._awaiting_commit: dict[int, tuple[ResponseCallback, float]] = {}
-        """The callback and start time of each operation that waits for a commit, oldest first."""
+        self._awaiting_commit: dict[int, tuple[ResponseCallback, float, Operation | None]] = {}
+        """The callback and start time of each operation that waits for a commit, oldest first.
+
+        The third item is the operation if its result is to be logged.
+        """
         self._polls: dict[int, PendingConsume] = {}
         """Long polls that are waiting for a message, by token."""
         self._reading: dict[int, PendingConsume] = {}
@@ -278,7 +285,7 @@ class PartitionLeader:
                     return None
             response = self._begin_other(token, op)
         if response is None:
-            self._wait_for_commit(token, done)
+            self._wait_for_commit(token, done, op if _activity_log.admit() else None)
         else:
             self.process_output()
             done(response)
@@ -369,8 +376,10 @@ class PartitionLeader:
             return await export_page(self, op)
         return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
 
-    def _wait_for_commit(self, token: int, done: ResponseCallback) -> None:
-        self._awaiting_commit[token] = (done, self._loop.time())
+    def _wait_for_commit(
+        self, token: int, done: ResponseCallback, logged_op: Operation | None = None
+    ) -> None:
+        self._awaiting_commit[token] = (done, self._loop.time(), logged_op)
         self.node.flush_soon(self)
         if self._due_ms is None:
             self._due_ms = _NEVER_MS
@@ -538,6 +547,11 @@ class PartitionLeader:
             if message_slice.attempt > 1:
                 self.metrics.redelivered += len(message_slice.bodies)
         self.metrics.delivered += count
+        if _activity_log.admit():
+            messages = describe_messages(message_id(self.partition, slices[0].first), count)
+            _activity_log.write(
+                f"queue {op.queue}: delivered {messages}, attempt {slices[0].attempt}"
+            )
         if count > 1:
             self._read_ahead.schedule(op.queue)
             # A single message has its own receipt, and needs no shared one.
@@ -588,7 +602,9 @@ class PartitionLeader:
             for token, result in finished:
                 waiter = self._awaiting_commit.pop(token, None)
                 if waiter is not None:
-                    done, started_s = waiter
+                    done, started_s, logged_op = waiter
+                    if logged_op is not None and (text := describe_commit(logged_op, result)):
+                        _activity_log.write(text)
                     observe((now_s - started_s) * 1000)
                     response = None if result is None else render(result)
                     if response is not None and response.status == 201:
@@ -641,8 +657,8 @@ class PartitionLeader:
         # Restart the timeout of each purge that is making progress.
         for token in machine.partial_purges:
             if token in self._awaiting_commit:
-                done, _ = self._awaiting_commit.pop(token)
-                self._awaiting_commit[token] = (done, self._loop.time())
+                done, _, logged_op = self._awaiting_commit.pop(token)
+                self._awaiting_commit[token] = (done, self._loop.time(), logged_op)
         self.process_output()
 
     def tick(self, loop_s: float, now_ms: int) -> float | None:
@@ -670,13 +686,13 @@ class PartitionLeader:
         self._due_ms = _NEVER_MS if next_ms is None and self._awaiting_commit else next_ms
         if not self._awaiting_commit:
             return machine_due_s
-        _, oldest_started_s = next(iter(self._awaiting_commit.values()))
+        _, oldest_started_s, _ = next(iter(self._awaiting_commit.values()))
         timeout_due_s = oldest_started_s + COMMIT_TIMEOUT_S - loop_s
         return timeout_due_s if machine_due_s is None else min(timeout_due_s, machine_due_s)
 
     def _pop_overdue(self, loop_s: float) -> ResponseCallback | None:
         """Remove the oldest operation if its commit has timed out, and return its callback."""
-        for token, (done, started_s) in self._awaiting_commit.items():
+        for token, (done, started_s, _) in self._awaiting_commit.items():
             if started_s + COMMIT_TIMEOUT_S > loop_s:
                 return None
             del self._awaiting_commit[token]

@@ -175,8 +175,7 @@ class Fanout:
             f"topic {topic.name}: cannot deliver to {subscriber.queue} (status {status}), "
             "will retry"
         )
-        if text := self._rate_limiter.filter(message, asyncio.get_running_loop().time()):
-            log.warning("%s", text)
+        self._rate_limiter.log(log, message)
 
     async def _send_next(self, topic: Topic, subscriber: Subscriber) -> int | None:
         """Make one transfer and return its status, or return None if there is nothing to send."""

@@ -168,5 +168,4 @@ class Publisher:
                 f"topic {topic}: the filter of {costliest.queue} is costly for a message, "
                 "which delays the topic's publishes. Simplify the filter"
             )
-            if text := self._rate_limiter.filter(message, self._loop.time()):
-                log.warning("%s", text)
+            self._rate_limiter.log(log, message)

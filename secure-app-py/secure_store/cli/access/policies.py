@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -44,7 +45,7 @@ policy_group = Group(
 @connection_options()
 def get_policy(connection: ConnectionOptions, role: str) -> None:
     """Print the rules of a role as JSON."""
-    _validate_role(role)
+    _validate(role, check_role_name)
     rules = run_admin_request(connection, lambda client: client.policy(role))
     echo(msgspec.json.format(msgspec.json.encode(rules)).decode())
 
@@ -78,7 +79,7 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
     FILE contains a JSON list of rules, or an object with that list under "rules". A rule has a
     "pattern", "verbs" and an optional "effect". Use - to read from standard input.
     """
-    _validate_role(role)
+    _validate(role, check_role_name)
     rules = msgspec.to_builtins(_read_rules(file, role, require_role=True))
     result = run_admin_request(connection, lambda client: client.put_policy(role, rules))
     note = " (the replica is unreachable)" if result.degraded else ""
@@ -95,7 +96,7 @@ def delete_policy(connection: ConnectionOptions, role: str) -> int:
     The role then has its rules from the policies file or its built-in rules, or no longer exists.
     Exit code 3 means that the replica is unreachable and will apply this when it reconnects.
     """
-    _validate_role(role)
+    _validate(role, check_role_name)
     result = run_admin_request(connection, lambda client: client.delete_policy(role))
     return report_revocation(f"deleted the stored policy of {role}", result)
 
@@ -124,11 +125,8 @@ def check_policy(
     This command prints the deciding rule. It exits with 0 if access is allowed, and with 1 if
     access is denied.
     """
-    _validate_role(role)
-    try:
-        check_key(key)
-    except PolicyError as e:
-        raise ConfigError(str(e)) from None
+    _validate(role, check_role_name)
+    _validate(key, check_key)
     if file is not None:
         rule = find_deciding_rule(effective_rules(_read_rules(file, role)), verb, key)
         allowed = rule is not None and rule.effect is Effect.ALLOW
@@ -159,8 +157,8 @@ def _read_rules(source: str, role: str, *, require_role: bool = False) -> tuple[
     return rules
 
 
-def _validate_role(role: str) -> None:
+def _validate(text: str, check: Callable[[str], object]) -> None:
     try:
-        check_role_name(role)
+        check(text)
     except PolicyError as e:
         raise ConfigError(str(e)) from None

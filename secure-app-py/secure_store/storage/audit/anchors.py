@@ -17,7 +17,11 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from secure_store.core.audit import Checkpoint
-from secure_store.vendor.nodekit.system.files import create_directory, sync, write_durably
+from secure_store.vendor.nodekit.system.files import (
+    create_directory,
+    flush_and_sync,
+    write_durably,
+)
 
 MAX_FILE_BYTES = 16 << 20
 
@@ -94,8 +98,7 @@ class AnchorFile:
             if f.seek(0, os.SEEK_END) > self._size:
                 f.truncate(f.seek(self._size))
             f.write(data)
-            f.flush()
-            sync(f.fileno())
+            flush_and_sync(f)
         self._size += len(data)
 
     def _thin_out(self) -> None:

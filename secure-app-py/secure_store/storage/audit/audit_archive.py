@@ -18,7 +18,7 @@ from secure_store.core.audit import StartMarker, normalize_line, parse_line
 from secure_store.storage.audit.audit_files import segment_numbers, segment_path, segments
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
-    sync,
+    flush_and_sync,
     sync_directory,
     unlink,
     write_durably,
@@ -101,6 +101,5 @@ def _copy_file(source: Path, target: Path) -> None:
     with source.open("rb") as f, temp_path.open("wb") as out:
         copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
         shutil.copyfileobj(f, out, _CHUNK_BYTES)
-        out.flush()
-        sync(out.fileno())
+        flush_and_sync(out)
     temp_path.replace(target)

@@ -23,6 +23,7 @@ from secure_store.core.audit import FIRST_MAC, AuditLine, compute_mac, parse_lin
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
     create_directory,
+    flush_and_sync,
     rename,
     sync,
     sync_directory,
@@ -259,8 +260,7 @@ def remove_torn_line(path: Path, torn_line: bytes) -> None:
     saved_path = path.with_name(f"{path.name}.torn-{new_size}")
     with saved_path.open("wb") as f:
         f.write(torn_line)
-        f.flush()
-        sync(f.fileno())
+        flush_and_sync(f)
     with path.open("r+b") as f:
         f.truncate(new_size)
         sync(f.fileno())

@@ -99,10 +99,10 @@ def test_incomplete_data_is_not_backed_up(database: Database, tmp_path: Path, st
     assert not list(tmp_path.glob("*backup*"))
 
 
-@pytest.mark.parametrize("module", ["database.database", "backup"])
-def test_failed_sync_leaves_no_backup(database: Database, tmp_path: Path, module: str) -> None:
+@pytest.mark.parametrize("function", ["database.database.sync", "backup.flush_and_sync"])
+def test_failed_sync_leaves_no_backup(database: Database, tmp_path: Path, function: str) -> None:
     with (
-        mock.patch(f"secure_store.storage.{module}.sync", side_effect=OSError(errno.EIO, "")),
+        mock.patch(f"secure_store.storage.{function}", side_effect=OSError(errno.EIO, "")),
         pytest.raises(backup.BackupError),
     ):
         create_backup(database)

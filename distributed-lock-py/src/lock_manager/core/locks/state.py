@@ -179,12 +179,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
 
     def iter_holds(self) -> Iterator[Hold]:
         """Iterate over the holds in grant order."""
-        holders = self.holders
-        if holders is None:
-            return iter(())
-        if isinstance(holders, Hold):
-            return iter((holders,))
-        return iter(holders.values())
+        return _iter_holds(self.holders)
 
     def add(self, hold: Hold) -> None:
         """Add a hold and increase the load."""
@@ -251,12 +246,7 @@ class Client(msgspec.Struct, gc=False, eq=False):
 
     def iter_holds(self) -> Iterator[Hold]:
         """Iterate over the client's holds."""
-        holds = self.holds
-        if holds is None:
-            return iter(())
-        if isinstance(holds, Hold):
-            return iter((holds,))
-        return iter(holds.values())
+        return _iter_holds(self.holds)
 
     def add(self, hold: Hold) -> None:
         """Add a hold to the index."""
@@ -304,3 +294,10 @@ def weight_of(request: LockRequest) -> int:
     if lock_type is LockType.EXCLUSIVE:
         return FULL_WEIGHT
     return 1 if lock_type is LockType.SHARED else request.permits
+
+
+def _iter_holds(holds: Hold | dict[str, Hold] | None) -> Iterator[Hold]:
+    """Iterate over a collection that stores a single hold without a dictionary."""
+    if holds is None:
+        return iter(())
+    return iter((holds,) if isinstance(holds, Hold) else holds.values())

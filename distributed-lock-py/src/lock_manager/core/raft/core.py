@@ -448,11 +448,6 @@ class RaftCore:
         return self.state.members.configuration
 
     @property
-    def configuration_index(self) -> int:
-        """The log index of the configuration in effect."""
-        return self.state.members.index
-
-    @property
     def stamp_ms(self) -> int:
         """The cluster time last reported by the most recent leader."""
         return self.state.stamp_ms
