@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable
 from importlib.metadata import distributions
 from pathlib import Path
+from typing import cast
 
 import pytest
 from packaging.requirements import Requirement
@@ -47,7 +48,7 @@ def format_advice(files: Iterable[Path]) -> str:
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     """Check the requirements. Only this hook runs before other conftest.py files import them."""
-    invocation = pluginmanager.get_plugin("pytestconfig").invocation_params
+    invocation = cast("pytest.Config", pluginmanager.get_plugin("pytestconfig")).invocation_params
     paths = [invocation.dir.resolve() / argument for argument in (".", *invocation.args)]
     all_files = sorted(ROOT.glob("*-py/requirements.txt"))
     selected = [file for file in all_files if any(p.is_relative_to(file.parent) for p in paths)]

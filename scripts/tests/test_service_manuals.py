@@ -41,6 +41,16 @@ async def test_lock_readme(tmp_path):
             await node.wait_log("granted to klien-A, fencing token 1")
             await node.wait_log("kunci-raft: released by klien-A")
 
+        # A restarted node applies its log again, which must not look like new grants.
+        runner.nodes["node3"].kill()
+        (tmp_path / "node3.log").unlink()
+        await runner.run(*shell_commands("distributed-lock-py/README.md", "Run")[2])
+        await runner.run(
+            """curl -L 127.0.0.1:8002/acquire -d '{"lock_name":"a","client_id":"b"}'"""
+        )
+        await runner.nodes["node3"].wait_log("granted to b")
+        assert "granted to klien-A" not in (tmp_path / "node3.log").read_text()
+
 
 async def test_queue_readme_clients_and_tokens(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:

@@ -20,7 +20,7 @@ from typing import Any, Literal, cast
 import msgspec
 
 from mesi_cache.api import compound, responses, schemas
-from mesi_cache.api.responses import batch_item, response_body, unavailable
+from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
 from mesi_cache.api.schemas import check_key, convert, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
@@ -115,12 +115,13 @@ class Handlers:
         return partial(self._encode_hit, key, stored_key)
 
     def _encode_hit(self, key: str, stored_key: str) -> bytes | None:
+        # This is the node's hottest path, so it avoids the dispatch in `_encode_response`.
         hit = self._service.lookup(stored_key)
-        return (
-            None
-            if hit is None or hit.value == UNREADABLE
-            else self._encode_response(key, None, hit)
-        )
+        if hit is None or hit.value == UNREADABLE:
+            return None
+        if self._log.admit():
+            self._log.write(describe_response(key, hit))
+        return _encode(read_body(key, hit))
 
     def _encode_response(self, key: str, operation: Operation | None, response: Response) -> bytes:
         """Log the result of a request for one key, and return the body or raise `ApiError`."""

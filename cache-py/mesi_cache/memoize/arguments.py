@@ -34,7 +34,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
 from enum import Enum, Flag
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -372,7 +372,7 @@ def _expected_types_cached(annotation: Any) -> ExpectedTypes:
             if values == {int} and not issubclass(cls, Flag)
             else UNANNOTATED
         )
-    if field_names(cls) is None:
+    if field_names(cast("type", cls)) is None:
         return UNANNOTATED
     return ExpectedTypes(array=cls) if issubclass(cls, tuple) else ExpectedTypes(object=cls)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 from urllib.parse import quote
 
 import click
@@ -27,7 +27,6 @@ from message_queue.vendor.nodekit.deployment import init_command
 from message_queue.vendor.nodekit.http.auth import Right
 from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
-F = TypeVar("F", bound=Callable[..., Any])
 POLL_INTERVAL_S = 0.2
 
 
@@ -49,18 +48,9 @@ init_command.add_to(main)
 token_commands.add_to(main, supports_names=True, sqs=True, rights=get_args(Right))
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
-    """Return a decorator that adds several options to a subcommand, in the given order."""
-
-    def add_options(function: F) -> F:
-        for add_option in reversed(options):
-            function = add_option(function)
-        return function
-
-    return add_options
-
-
-connection_options = combine_options(commands.url_option(main), commands.auth_options(main))
+connection_options = commands.combine_options(
+    commands.url_option(main), commands.auth_options(main)
+)
 """The options that give a subcommand its `url` and `token` parameters."""
 
 

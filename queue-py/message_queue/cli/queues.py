@@ -11,10 +11,8 @@ import click
 
 from message_queue.cli.program import (
     POLL_INTERVAL_S,
-    F,
     Seconds,
     call,
-    combine_options,
     confirm,
     connection_options,
     main,
@@ -22,6 +20,7 @@ from message_queue.cli.program import (
     yes_option,
 )
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
+from message_queue.vendor.nodekit.cli.commands import F, combine_options
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.arguments import to_milliseconds
 from message_queue.vendor.nodekit.client.credentials import Token

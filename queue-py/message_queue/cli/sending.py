@@ -14,7 +14,6 @@ from message_queue.blocking import Published, QueueClient
 from message_queue.cli.lines import Line, LineError, read_lines
 from message_queue.cli.program import (
     Seconds,
-    combine_options,
     connection_options,
     exit_on_client_error,
     main,
@@ -22,6 +21,7 @@ from message_queue.cli.program import (
 )
 from message_queue.client.errors import Refused
 from message_queue.vendor.nodekit.cli import commands, terminal
+from message_queue.vendor.nodekit.cli.commands import combine_options
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.json_codec import to_json

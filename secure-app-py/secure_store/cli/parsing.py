@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 import click
 
 from secure_store.cli.failures import exit_on_failure
+from secure_store.vendor.nodekit.cli.commands import combine_options
 from secure_store.vendor.nodekit.config.settings import canonical_flag
 from secure_store.vendor.nodekit.system import process
 
@@ -99,10 +100,7 @@ def option_group(name: str, options_class: type[Any], *options: Decorator) -> De
             values = {f.name: kwargs.pop(f.name) for f in dataclasses.fields(options_class)}
             return callback(**{name: options_class(**values)}, **kwargs)
 
-        decorated: Callable[..., Any] = wrapper
-        for option in reversed(options):
-            decorated = option(decorated)
-        return decorated
+        return combine_options(*options)(wrapper)
 
     return decorate
 
