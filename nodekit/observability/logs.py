@@ -140,7 +140,7 @@ class RateLimitedLogger:
 class PacedLog:
     """A log for routine activity, which shows a person's requests and is silent under load.
 
-    A token bucket allows `BURST_LINES` at once, and `lines_per_s` on average. Once the bucket is
+    A token bucket allows a burst of `BURST_LINES`, and `lines_per_s` on average. Once it is
     empty, the log pauses until the activity has stopped for `RESUME_AFTER_IDLE_S`. The log level
     `lecture` has no limit.
 
