@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from nodekit.observability import logs
+from nodekit.observability import explain, logs
 
 
 @pytest.fixture
@@ -51,3 +51,12 @@ def test_large_batch_is_omitted_and_leaves_no_debt(send):
 def test_lecture_level_has_no_limit(send, caplog):
     caplog.set_level(logs.LECTURE)
     assert send(1000, 0) == 1000
+
+
+def test_flood_of_events_is_sampled_instead_of_silenced(send, caplog):
+    explainer = explain.Explainer(logging.getLogger("events"), lambda *_, **__: None)
+    for number in range(1281):  # Ten seconds.
+        send(1, 1 / 128, lines=0)
+        explainer.event(f"DENIED {number}")
+    logged = [message for message in caplog.messages if message.startswith("DENIED")]
+    assert len(logged) == logs.BURST_LINES + 10 * explain.MAX_LINES_PER_SECOND
