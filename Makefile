@@ -29,9 +29,9 @@ endif
 LINT_ABSOLUTE = $(if $(filter /%,$(LINT)),$(LINT),"$(CURDIR)/$(LINT)")
 MYPY = $(LINT_ABSOLUTE) -m mypy --config-file "$(CURDIR)/pyproject.toml" --cache-dir "$(CURDIR)/.mypy_cache"
 
-# The words after `make exercise` and `make story` are arguments, not further targets.
+# The words after `make exercise`, `make lab` and `make story` are arguments, not further targets.
 ARGUMENTS :=
-ifneq (,$(filter exercise story,$(firstword $(MAKECMDGOALS))))
+ifneq (,$(filter exercise lab story,$(firstword $(MAKECMDGOALS))))
 ARGUMENTS := $(wordlist 2,9,$(MAKECMDGOALS))
 .PHONY: $(ARGUMENTS)
 $(ARGUMENTS): ; @:
@@ -39,7 +39,7 @@ endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
 	security pins wheels shell workflows docs test coverage callers sim mutations teeth exercise story bench bench-environment figures \
-	windows start stop demo pictures playground check
+	windows start stop demo pictures playground lab check
 
 help: ## Show this list.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -123,6 +123,9 @@ teeth: mutations
 
 exercise: environment ## Find a deliberate bug: make exercise 7, then "7 check" or "7 solution"; make exercise sheet
 	@.venv/bin/python -m testkit.exercise $(ARGUMENTS)
+
+lab: ## Write part of a protocol: make lab 1, then "1 check"; for lecturers, "1 export" and "1 grade DIR=submissions"
+	@./scripts/lab.sh --called="make lab" $(ARGUMENTS) $(if $(filter grade,$(ARGUMENTS)),$(if $(DIR),"$$DIR"))
 
 story: ## Replay a scenario step by step: make story figure-8 or FILE [HTML=page.html]; make story lists them.
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv "$${SERVICE_REQUIREMENTS[@]}"

@@ -74,6 +74,14 @@ nav:
       - Secure store: secure-app-py/README.md
       - The tour: LEARN.md
       - Classroom tools: docs/classroom.md
+      - Labs:
+          - docs/labs.md
+          - "Lab 1: Election": testkit/labs/handouts/election.md
+          - "Lab 2: Replication": testkit/labs/handouts/replication.md
+          - "Lab 3: Deadlocks": testkit/labs/handouts/deadlock.md
+          - "Lab 4: Ring and quorums": testkit/labs/handouts/ring.md
+          - "Lab 5: MESI": testkit/labs/handouts/mesi.md
+          - "Lab 6: Access": testkit/labs/handouts/access.md
       - Stories: stories/index.md
       - Bahasa Indonesia:
           - Ikhtisar: README.id.md

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from testkit.playground.protocol import load_protocol
 from testkit.sim import SimFailure, loading, run
 from testkit.visualize import Recording, Row, scenarios
 from testkit.visualize.simulation import Recorder, load_view
@@ -71,12 +72,10 @@ class Scripts:
     """A factory for checks that play scenarios on one service's scripted cluster."""
 
     def __init__(self, service: str) -> None:
-        directory = loading.ROOT / loading.SERVICES[service] / "tests" / "scenarios"
-        self._service = service
-        self._show = loading.load(str(directory / "show.py"))
+        self._start = load_protocol(service).start
         self._scenarios = {
             scenario.get("id"): scenario
-            for file in directory.glob("*.json")
+            for file in scenarios.runner_directory(service).glob("*.json")
             for scenario in json.loads(file.read_text(encoding="utf-8"))
         }
 
@@ -90,27 +89,14 @@ class Scripts:
 
     def _check(self, rule: str, scenario: scenarios.Scenario) -> Check:
         def play(recording: Recording) -> None:
-            player, step_fn = self._start({**scenario, "steps": []}, recording)
+            player = self._start({**scenario, "steps": []}, recording)
             for step in scenario["steps"]:
                 if callable(step):
                     step(player)
                 else:
-                    step_fn(step)
+                    player.play(step)
 
         return Check(rule, play)
-
-    def _start(self, scenario, recording):
-        import msgspec
-
-        s = self._show
-        if self._service == "lock":
-            p = s.RecordedPlayer(msgspec.convert(scenario, s.runner.Scenario), recording)
-            return p, p.play
-        if self._service == "cache":
-            p = s.RecordedPlayer(scenario, recording)
-            return p, lambda step: p.step(*step)
-        p = s.RecordedSteps(scenario.get("config", {}), recording)
-        return p, lambda step: (p.step(*step), p.check())
 
 
 class _Simulation:
@@ -128,7 +114,7 @@ class _Simulation:
         try:
             run(self._scenario, self._seed, watcher=recorder)
         except SimFailure as failure:
-            self._from_ms = recorder._world.clock.now_ms - REPLAY_MS
+            self._from_ms = recorder.now_ms - REPLAY_MS
             raise (failure.__cause__ or failure) from None
 
 

@@ -30,6 +30,8 @@ _GRADER_FILES: Final = (
     "fixtures/services.py",
     "labs/*",
     "labs/stages/__init__.py",
+    "playground/__init__.py",
+    "playground/protocol.py",
     "sim/*",
     "vendor/*",
     "visualize/*",

@@ -20,8 +20,8 @@ class Protocol:
         title: The name in the menu.
         hint: A first experiment to try.
         scenario: The cluster's configuration, and the steps that set it up.
-        start: Creates the cluster of a scenario. Returns a function that plays one step and checks
-            the invariants.
+        start: Creates the cluster of a scenario. Returns the service's player, whose `play(step)`
+            plays one step and checks the invariants.
         nodes: For each node's name, the argument that refers to the node in a step.
         link_verbs: The runner's names of the steps "deliver", "drop", "cut" and "heal". Each takes
             two nodes. The first two act on the oldest message, and the others on both directions.
@@ -34,7 +34,7 @@ class Protocol:
     title: str
     hint: str
     scenario: scenarios.Scenario
-    start: Callable[[scenarios.Scenario, Recording], Callable[[Step], None]]
+    start: Callable[[scenarios.Scenario, Recording], Any]
     nodes: Mapping[str, int | str]
     link_verbs: Mapping[str, str]
     deliver_all: Step

@@ -68,7 +68,7 @@ class Session:
         self._tracer = Tracer(self.recording)
         self._first_new_frame = 0  # The index of the latest step's first frame.
         story = new_story(service)
-        self._play = self._protocol.start(story, self.recording)
+        self._play = self._protocol.start(story, self.recording).play
         for step in story["steps"]:
             self._play_checked(step)
 

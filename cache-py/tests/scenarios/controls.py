@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +13,9 @@ show = load(str(Path(__file__).with_name("show.py")))
 NODES = ["nodeA", "home", "nodeB"]
 
 
-def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], None]:
+def start(scenario: dict[str, Any], recording: Recording) -> Any:
     recording.legend = show.view.LEGEND
-    player = show.RecordedPlayer(scenario, recording)
-    return lambda step: player.step(*step)
+    return show.RecordedPlayer(scenario, recording)
 
 
 def node_steps(node: str, row: Row, steps: list[Step]) -> dict[str, Step]:

@@ -73,6 +73,9 @@ class RecordedPlayer(runner.Player):
         self.reported_calls: set[str] = set()
         self.frame("the nodes start")
 
+    def play(self, step: list[Any]) -> None:
+        self.step(*step)
+
     def after_action(self, verb: str, *args: Any) -> None:
         if verb in REQUESTS:
             self.recording.request(args[0], REQUESTS[verb].format(*args))

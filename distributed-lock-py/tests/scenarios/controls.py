@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +15,9 @@ show = load(str(Path(__file__).with_name("show.py")))
 NODES = [1, 2, 3, 4, 5]
 
 
-def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], None]:
+def start(scenario: dict[str, Any], recording: Recording) -> Any:
     recording.legend = show.view.LEGEND
-    return show.RecordedPlayer(msgspec.convert(scenario, show.runner.Scenario), recording).play
+    return show.RecordedPlayer(msgspec.convert(scenario, show.runner.Scenario), recording)
 
 
 def node_steps(node: int, row: Row, steps: list[Step]) -> dict[str, Step]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +12,9 @@ from testkit.visualize import Recording, Row
 show = load(str(Path(__file__).with_name("show.py")))
 
 
-def start(scenario: dict[str, Any], recording: Recording) -> Callable[[Step], None]:
+def start(scenario: dict[str, Any], recording: Recording) -> Any:
     recording.legend = show.view.LEGEND
-    cluster = show.RecordedSteps(scenario["config"], recording)
-
-    def play(step: Step) -> None:
-        cluster.step(*step)
-        cluster.check()
-
-    return play
+    return show.RecordedSteps(scenario.get("config", {}), recording)
 
 
 def node_steps(node: int, row: Row, steps: list[Step]) -> dict[str, Step]:

@@ -85,6 +85,10 @@ class RecordedSteps(Steps):
         super().__init__(config)
         self.frame("the nodes start")
 
+    def play(self, step: list[Any]) -> None:
+        self.step(*step)
+        self.check()
+
     def after_action(self, verb: str, *arguments: Any) -> None:
         if verb in CAPTIONS:
             nodes = [node_name(item) for item in arguments if isinstance(item, int)]

@@ -254,7 +254,8 @@ STAGES = (
                 _check_catching_up,
             ),
             _scripts.new(
-                "A message is committed when a majority has it on disk, also if the leader is last.",
+                "A message is committed when a majority has it on disk, also if the leader is "
+                "last.",
                 _START,
                 ["hold_sync", 0],
                 ["hold_sync", 2],
