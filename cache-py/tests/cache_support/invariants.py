@@ -129,8 +129,8 @@ def check_cluster(views: Sequence[View]) -> None:
         # Single writer or multiple readers: if there is an owner, it has the only valid copy.
         owners = [machine for machine, line in copies if line.state in OWNING]
         assert not owners or len(copies) == 1, (
-            f"{key}: "
-            f"{[(holder.settings.me, str(line.state), line.sequence) for holder, line in copies]}"
+            f"an owner must have the only copy, but {key} is "
+            + " and ".join(f"{line.state} on {holder.settings.me}" for holder, line in copies)
         )
         # All valid copies have the same version and value.
         records = {(line.record.version, line.record.value) for _, line in copies}

@@ -26,7 +26,7 @@ from lock_manager.core.locks.commands import (
 from lock_manager.core.locks.replies import Deadlock
 from lock_manager.core.locks.state import Lock
 from testkit.labs.checks import Check, Stage, require
-from testkit.visualize import Box, Recording, Row
+from testkit.visualize import Box, Recording, Row, observer
 
 _CLIENTS = ("ann", "bob", "cyd", "dan", "eve")
 _SEMAPHORE_LIMIT = 3
@@ -64,6 +64,7 @@ class _Locks:
         return {name: _format_lock(lock) for name, lock in self.table.locks.items()}
 
 
+@observer
 def _format_lock(lock: Lock) -> Row:
     def box(client: str, weight: int, *, solid: bool) -> Box:
         amount = f"{weight} of {lock.limit}" if lock.limit else lock.type_of(weight).name.lower()
@@ -90,6 +91,7 @@ def _leave_deadlocked(commands: Sequence[Command]) -> tuple[dict[str, Row], _Loc
     return rows, locks
 
 
+@observer
 def _check_cycle(cycle: object, requester: str, deadlocked: _Locks) -> None:
     if not isinstance(cycle, tuple) or not all(isinstance(client, str) for client in cycle):
         raise AssertionError(f"the cycle {cycle!r} is not a tuple of client IDs")
@@ -114,7 +116,7 @@ class _Run:
 
     def __init__(self, recording: Recording) -> None:
         recording.legend = (
-            "Each row is a lock. Its queue includes the new request, as `find_cycle` sees it."
+            "Each row is a lock. Its queue includes the new request, as find_cycle sees it."
         )
         self._recording = recording
         self._accepted: list[Command] = []
@@ -138,6 +140,7 @@ class _Run:
         command = Acquire(client, (request,), wait_ms=60_000)
         rows, deadlocked = _leave_deadlocked([*self._accepted, command])
         rows_before = self.locks.rows()
+        self._recording.skip_code()
         try:
             (reply,) = self.locks.apply(command)
             self._recording.note(

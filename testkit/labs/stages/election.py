@@ -43,6 +43,7 @@ def _judge(term: int, last_term: int, last_index: int, *, granted: bool) -> Call
         state = player.cluster.nodes[1].core.state
         request = RequestVote(sender=2, to=1, term=term, last_term=last_term, last_index=last_index)
         reason = election._judge_request(state, request)
+        player.cluster.frame(f"node1 judges {request}")
         require(
             isinstance(reason, VoteReason),
             f"`_judge_request` returned {reason!r} instead of a VoteReason",
