@@ -46,11 +46,11 @@ def mesi_letter(state: str) -> str:
     return _STABLE_STATE.get(state, state)
 
 
-def describe_response(key: str, response: Response) -> str:
+def describe_response(key: str, response: Response, verb: str = "WRITE") -> str:
     """Describe a served request without its value, as in `READ key=city hit state=M`."""
     key = redact_long_key(key)
     if isinstance(response, WriteResult):
-        return f"WRITE key={key} {response.outcome.status} version={response.outcome.version}"
+        return f"{verb} key={key} {response.outcome.status} version={response.outcome.version}"
     if isinstance(response, Found):
         return f"READ key={key} {'hit' if response.hit else 'miss'} state={response.state}"
     return f"READ key={key} absent"

@@ -38,6 +38,11 @@ def test_load_causes_one_notice_and_then_silence_until_it_ends(send, caplog):
     assert send(1, 2) + send(5, 0) == 6
 
 
+def test_slow_requests_after_a_burst_are_logged_again(send):
+    send(300, 0)
+    assert send(20, 0.25) == 20
+
+
 def test_repeated_bursts_stay_within_the_average(send):
     send(200, 0)
     assert sum(send(1, 2) + send(200, 0) for _ in range(10)) == 20 * logs.LINES_PER_S

@@ -38,7 +38,7 @@ def find_submissions(directory: Path) -> list[Path]:
 
 
 def _select(lab: Lab, names: Iterable[str], read: Callable[[str], bytes]) -> dict[str, bytes]:
-    """For each of the lab's files, read the one whose path has the longest ending in common."""
+    """Read the best match for each of the lab's files, comparing the paths from their ends."""
     paths = {name: name.lower().replace("\\", "/").split("/")[::-1] for name in names}
     files = {}
     for file in lab.files:

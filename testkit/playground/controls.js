@@ -147,7 +147,7 @@ function describeStatus() {
   if (!showsLatestFrame()) return "This is an earlier event. Move the slider to its end to continue.";
   if (failure) return "This step has failed. Save the story, or go back.";
   if (!controls.length) return "This run has reached its maximum length. Save the story, go back or start over.";
-  if (!frames.length) return "Time has passed, but no timer had an effect. Try a request or a fault.";
+  if (!frames.length) return "Time has passed, but no timer had an effect. Repeat it, or try a fault.";
   return pageData[service].hint;
 }
 

@@ -126,7 +126,11 @@ class Handlers:
     def _encode_response(self, key: str, operation: Operation | None, response: Response) -> bytes:
         """Log the result of a request for one key, and return the body or raise `ApiError`."""
         if self._log.admit() and not isinstance(response, Unavailable):
-            self._log.write(describe_response(key, response))
+            self._log.write(
+                describe_response(
+                    key, response, "DELETE" if isinstance(operation, Delete) else "WRITE"
+                )
+            )
         return _encode(response_body(key, operation, response))
 
     def write(self, request: Request) -> MaybeCoroutine:
