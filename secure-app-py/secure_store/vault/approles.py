@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 
 from secure_store.api.credentials import approle_registry as registry
-from secure_store.api.credentials import token_lifecycle
 from secure_store.api.credentials.approle_registry import AppRole, AppRoleSettings, StoredSecretId
 from secure_store.api.credentials.login import log_in
 from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.vault import token_settings
 from secure_store.vault.dialect import (
     Duration,
     NameList,
@@ -24,29 +24,18 @@ from secure_store.vault.dialect import (
     reject_unsupported_headers,
     unknown_field_warnings,
 )
-from secure_store.vault.fields import parse_key_values, parse_metadata, parse_policies, split_names
-from secure_store.vault.tokens import TOKEN_TYPES, new_token_response
+from secure_store.vault.fields import parse_key_values, parse_metadata
+from secure_store.vault.token_settings import TokenFields, UseCount, reject_cidrs
+from secure_store.vault.tokens import new_token_response
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
-UseCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] | None
 NEVER = "0001-01-01T00:00:00Z"  # Go's zero time.
-# Types that are meant for token roles. For an AppRole, Vault replaces them and warns.
-_TOKEN_TYPE_ALIASES = {"default-service": "service", "default-batch": "batch"}
 
 
-class _RoleBody(msgspec.Struct, frozen=True):
+class _RoleBody(TokenFields, frozen=True):
     """The settings to change. None leaves a setting as it is."""
 
     role_id: str | None = None
-    token_policies: NameList = None
-    policies: NameList = None  # An earlier name of `token_policies`.
-    token_ttl: Duration = None
-    token_max_ttl: Duration = None
-    token_period: Duration = None
-    period: Duration = None  # An earlier name of `token_period`.
-    token_num_uses: UseCount = None
-    token_type: str | None = None
-    token_no_default_policy: bool | None = None
     secret_id_ttl: Duration = None
     secret_id_num_uses: UseCount = None
     # These are accepted only with their default value.
@@ -55,8 +44,6 @@ class _RoleBody(msgspec.Struct, frozen=True):
     token_explicit_max_ttl: Duration = None
     secret_id_bound_cidrs: NameList = None
     bound_cidr_list: NameList = None
-    token_strictly_bind_ip: bool | None = None  # Only OpenBao has this field.
-    token_bound_cidrs: NameList = None
 
 
 class _SecretIdBody(msgspec.Struct, frozen=True):
@@ -106,17 +93,6 @@ def _respond_with_keys(request: RequestContext, keys: list[str]) -> Response:
     return _respond(request, {"keys": keys})
 
 
-def _reject_cidrs(body: object, *names: str) -> None:
-    """Raise ApiError 400 for an address restriction, which would be unsafe to ignore."""
-    for name in names:
-        if split_names(getattr(body, name)):
-            raise _address_restriction_error(name)
-
-
-def _address_restriction_error(name: str) -> ApiError:
-    return ApiError(400, f"{name} is not supported: restrict addresses with a firewall")
-
-
 # --- AppRoles
 
 
@@ -129,22 +105,13 @@ def list_roles(request: RequestContext) -> Response:
 def read_role(request: RequestContext) -> Response:
     """Return an AppRole's settings."""
     settings = _read_approle(request).settings
-    renewable_type = "service" if settings.is_service_type else "default"
     data: dict[str, object] = {
         "bind_secret_id": True,
         "local_secret_ids": False,
         "secret_id_bound_cidrs": None,
         "secret_id_num_uses": settings.secret_id_uses,
         "secret_id_ttl": settings.secret_id_ttl_ms // 1000,
-        "token_bound_cidrs": [],
-        "token_explicit_max_ttl": 0,
-        "token_max_ttl": settings.token_max_ttl_ms // 1000,
-        "token_no_default_policy": settings.no_default_policy,
-        "token_num_uses": settings.token_uses,
-        "token_period": settings.token_period_ms // 1000,
-        "token_policies": settings.roles,
-        "token_ttl": settings.token_ttl_ms // 1000,
-        "token_type": renewable_type if settings.token_renewable else "batch",
+        **token_settings.describe(settings),
     }
     return _respond(request, data)
 
@@ -159,11 +126,8 @@ async def write_role(request: RequestContext) -> Response:
         return msgspec.structs.replace(settings, **changes)
 
     approle, headers = await registry.put(request, name, update, body.role_id or None)
-    undefined_roles = token_lifecycle.undefined_roles(request, approle.settings.roles)
-    warnings = [f'Policy "{role}" does not exist' for role in undefined_roles]
+    warnings = token_settings.warnings(request, body, approle.settings)
     warnings += unknown_field_warnings(request, _RoleBody, "role_name", "alias_metadata")
-    if token_type := _TOKEN_TYPE_ALIASES.get(body.token_type or ""):
-        warnings.append(f'The token type "{body.token_type}" is stored as "{token_type}"')
     if not warnings:
         return no_content(headers)
     return envelope(request, b"null", headers=headers, mount_type="approle", warnings=warnings)
@@ -171,35 +135,19 @@ async def write_role(request: RequestContext) -> Response:
 
 def _requested_settings(request: RequestContext, body: _RoleBody) -> dict[str, object]:
     """Return the fields of `AppRoleSettings` that a request sets. Raise ApiError 400."""
-    _reject_cidrs(body, "secret_id_bound_cidrs", "bound_cidr_list", "token_bound_cidrs")
-    if body.token_strictly_bind_ip:
-        raise _address_restriction_error("token_strictly_bind_ip")
+    reject_cidrs(body, "secret_id_bound_cidrs", "bound_cidr_list")
     if body.bind_secret_id is False:
         raise ApiError(400, "bind_secret_id=false is not supported: a login needs a secret ID")
     if body.local_secret_ids:
         raise ApiError(400, "local_secret_ids is not supported: all data is replicated")
     if parse_duration(body.token_explicit_max_ttl):
         raise ApiError(400, "token_explicit_max_ttl is not supported: use token_max_ttl")
-    token_type = _TOKEN_TYPE_ALIASES.get(body.token_type or "", body.token_type)
-    if (token_type or "") not in TOKEN_TYPES:
-        raise ApiError(400, f"invalid 'token_type' value {body.token_type!r}")
-    policies = body.policies if body.token_policies is None else body.token_policies
-    durations = {
-        "token_ttl_ms": body.token_ttl,
-        "token_max_ttl_ms": body.token_max_ttl,
-        "token_period_ms": body.period if body.token_period is None else body.token_period,
-        "secret_id_ttl_ms": body.secret_id_ttl,
-    }
-    changes = {
-        "roles": None if policies is None else parse_policies(request, policies),
-        "token_uses": body.token_num_uses,
-        "token_renewable": None if token_type is None else token_type != "batch",
-        "is_service_type": None if token_type is None else token_type == "service",
-        "no_default_policy": body.token_no_default_policy,
-        "secret_id_uses": body.secret_id_num_uses,
-        **{name: parse_duration(value) for name, value in durations.items() if value is not None},
-    }
-    return {name: value for name, value in changes.items() if value is not None}
+    return token_settings.requested_changes(
+        request,
+        body,
+        secret_id_ttl_ms=token_settings.optional_duration(body.secret_id_ttl),
+        secret_id_uses=body.secret_id_num_uses,
+    )
 
 
 async def delete_role(request: RequestContext) -> Response:
@@ -246,7 +194,7 @@ async def _issue_secret_id(
     request: RequestContext, body: _SecretIdBody, custom_secret: str | None
 ) -> Response:
     name = _authorized_name(request)
-    _reject_cidrs(body, "cidr_list", "token_bound_cidrs")
+    reject_cidrs(body, "cidr_list", "token_bound_cidrs")
     spec = registry.SecretIdSpec(
         ttl_ms=parse_duration(body.ttl),
         uses=body.num_uses or 0,

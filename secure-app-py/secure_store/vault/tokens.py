@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from secure_store.api.credentials import token_lifecycle
-from secure_store.api.credentials.login import DEFAULT_TTL_MS
+from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
 from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access

@@ -7,6 +7,7 @@ token_lifecycle.py   creating, renewing and revoking tokens
 tokens.py            the native token routes
 static_tokens.py     where a static token remains valid after a revocation
 adoption.py          moving credentials to another static token
+login_methods.py     what AppRoles and JWT roles have in common
 approle_registry.py  stored AppRoles and secret IDs
 login.py             exchanging a secret ID for a token
 approles.py          the native AppRole routes

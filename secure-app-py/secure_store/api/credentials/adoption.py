@@ -16,6 +16,7 @@ import msgspec
 
 from secure_store.api.credentials import approle_registry
 from secure_store.api.credentials.approle_registry import AppRole, StoredSecretId
+from secure_store.api.credentials.login_methods import retry_on_conflict
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
@@ -80,7 +81,7 @@ async def adopt_tokens(context: RequestContext) -> Response:
         body = TokensAdopted("ok", len(tokens), approle_count, has_more, limits)
         return json_response(body, headers)
 
-    return await approle_registry.retry_on_conflict(context, attempt)
+    return await retry_on_conflict(context, attempt)
 
 
 def _find_tokens(service: Service, adoption: Adoption) -> list[PutToken]:

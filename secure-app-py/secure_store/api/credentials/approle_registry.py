@@ -19,13 +19,18 @@ from __future__ import annotations
 
 import secrets
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
-from secure_store.api.credentials.token_lifecycle import Ceilings, approle_ceilings
+from secure_store.api.credentials.login_methods import (
+    TokenSettings,
+    entry_names,
+    read_entry,
+    retry_on_conflict,
+)
+from secure_store.api.credentials.token_lifecycle import Ceilings, login_ceilings
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
@@ -43,35 +48,22 @@ from secure_store.core.keyspace.plan import (
     CheckOp,
     DestroyOp,
     Op,
-    OperationFailedError,
     RevokeOp,
     SetOp,
 )
 from secure_store.core.keyspace.token_capacity import LimitExceededError
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
-T = TypeVar("T")
-
 MAX_SECRET_IDS = 1000  # Per AppRole.
-MAX_ATTEMPTS = 16
 MIN_CUSTOM_SECRET_ID_CHARACTERS = 16
 _encode = msgspec.json.Encoder().encode
 
 
-class AppRoleSettings(msgspec.Struct, frozen=True, kw_only=True):
+class AppRoleSettings(TokenSettings, frozen=True, kw_only=True):
     """The settings of an AppRole. 0 selects the default, or no limit."""
 
-    roles: tuple[str, ...] = ()
-    token_ttl_ms: int = 0
-    token_max_ttl_ms: int = 0
-    token_period_ms: int = 0  # If set, tokens have this TTL and can be renewed without limit.
-    token_uses: int = 0
-    token_renewable: bool = True
     secret_id_ttl_ms: int = 0
     secret_id_uses: int = 0
-    # These have no effect. Vault's API reads them back, so that its tools see no drift.
-    is_service_type: bool = False  # Whether `token_type` was "service" rather than "default".
-    no_default_policy: bool = False
 
 
 class AppRole(msgspec.Struct, frozen=True):
@@ -162,7 +154,7 @@ def authorize(context: RequestContext, name: str) -> str:
 
 def all_names(service: Service) -> list[str]:
     """Return the names of all AppRoles."""
-    return [key.removeprefix(APPROLES_PREFIX) for key, _ in service.view.scan(APPROLES_PREFIX, "")]
+    return entry_names(service, APPROLES_PREFIX)
 
 
 def list_names(context: RequestContext) -> list[str]:
@@ -176,8 +168,7 @@ def list_names(context: RequestContext) -> list[str]:
 
 def find(service: Service, name: str) -> tuple[AppRole, int] | None:
     """Return an AppRole and the version of its key, or None."""
-    stored = service.reader.read(APPROLES_PREFIX + name, None)
-    return None if stored is None else (msgspec.json.decode(stored[1], type=AppRole), stored[0])
+    return read_entry(service, APPROLES_PREFIX + name, AppRole)
 
 
 def require(service: Service, name: str) -> tuple[AppRole, int]:
@@ -190,8 +181,8 @@ def require(service: Service, name: str) -> tuple[AppRole, int]:
 
 def find_by_role_id(service: Service, role_id: str) -> tuple[AppRole, int] | None:
     """Return the AppRole that has this role ID, and the version of its key, or None."""
-    stored = service.reader.read(_role_id_key(service, role_id), None)
-    return None if stored is None else find(service, msgspec.json.decode(stored[1], type=str))
+    stored = read_entry(service, _role_id_key(service, role_id), str)
+    return None if stored is None else find(service, stored[0])
 
 
 def find_secret_id(service: Service, approle: AppRole, secret: str) -> StoredSecretId | None:
@@ -233,10 +224,8 @@ def _secret_id_keys(service: Service, approle: AppRole) -> list[str]:
 
 
 def _read_secret_id(service: Service, key: str) -> StoredSecretId | None:
-    stored = service.reader.read(key, None)
-    if stored is None:
-        return None
-    return StoredSecretId(key, stored[0], msgspec.json.decode(stored[1], type=SecretId))
+    stored = read_entry(service, key, SecretId)
+    return None if stored is None else StoredSecretId(key, stored[1], stored[0])
 
 
 def _role_id_key(service: Service, role_id: str) -> str:
@@ -249,17 +238,6 @@ def _secret_id_key(service: Service, approle: AppRole, secret: str) -> str:
 
 
 # --- Writing
-
-
-async def retry_on_conflict(context: RequestContext, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Run `attempt` on the primary, and repeat it if the data that it read has changed."""
-    access.require_primary(context.service)
-    for _ in range(MAX_ATTEMPTS):
-        try:
-            return await attempt()
-        except OperationFailedError:
-            continue
-    raise ApiError(503, "The AppRole changes too often", definite=True)
 
 
 async def put(
@@ -284,13 +262,13 @@ async def put(
         await service.writes.ensure_bootstrapped()
         old, version = find(service, name) or (None, 0)
         settings = update(old.settings if old else AppRoleSettings())
-        _validate_settings(settings)
+        settings.validate()
         approle = AppRole(
             name,
             old.uid if old else secrets.token_hex(8),
             role_id or (old.role_id if old else str(uuid.uuid4())),
             settings,
-            approle_ceilings(context, settings.roles),
+            login_ceilings(context, settings.roles),
         )
         ops = (SetOp(approle.key, _encode(approle), version), *_index_ops(service, old, approle))
         context.detail = f"roles={','.join(settings.roles)}"
@@ -298,13 +276,6 @@ async def put(
         return approle, headers
 
     return await retry_on_conflict(context, attempt)
-
-
-def _validate_settings(settings: AppRoleSettings) -> None:
-    for role in settings.roles:
-        validate(role, check_role_name, "roles")
-    if 0 < settings.token_max_ttl_ms < settings.token_ttl_ms:
-        raise ApiError(400, "The token TTL must not exceed the maximum token TTL")
 
 
 def _validate_credential(text: str, field_name: str, min_characters: int) -> None:
@@ -364,7 +335,7 @@ async def create_secret_id(
             created_ms=created_ms,
             expires_ms=created_ms + ttl_ms if ttl_ms else 0,
             max_uses=_within_limit(spec.uses, settings.secret_id_uses, "uses"),
-            ceilings=approle_ceilings(context, settings.roles),
+            ceilings=login_ceilings(context, settings.roles),
             metadata=spec.metadata,
         )
         if find_secret_id(service, approle, secret) is not None:

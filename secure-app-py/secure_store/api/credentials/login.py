@@ -9,8 +9,8 @@ import time
 import msgspec
 
 from secure_store.api.credentials import approle_registry, token_lifecycle
-from secure_store.api.credentials.approle_registry import AppRole, SecretId
-from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
+from secure_store.api.credentials.login_methods import retry_on_conflict
+from secure_store.api.credentials.token_lifecycle import IssuedToken
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
 from secure_store.core.access.tokens import Principal
@@ -18,7 +18,6 @@ from secure_store.core.keyspace.plan import CheckOp, ConsumeOp, Op
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOO_MANY_LOGINS = "Too many login attempts"
-DEFAULT_TTL_MS = 32 * 86_400_000  # Vault's default for both the TTL and the maximum TTL.
 THROTTLE_DELAY_S = 1.0
 
 
@@ -60,30 +59,16 @@ async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedTo
         )
         return await token_lifecycle.issue(
             context,
-            _token_spec(approle, secret_id),
+            approle.settings.token_spec(
+                f"approle-{approle.name}", {**secret_id.metadata, "role_name": approle.name}
+            ),
             parent=approle.principal_name,
             ceilings=tuple(dict.fromkeys((*approle.ceilings, *secret_id.ceilings))),
             quota_owner=approle.principal_name,
             other_ops=(CheckOp(approle.key, version), use),
         )
 
-    return await approle_registry.retry_on_conflict(context, attempt)
-
-
-def _token_spec(approle: AppRole, secret_id: SecretId) -> TokenSpec:
-    settings = approle.settings
-    return TokenSpec(
-        roles=settings.roles,
-        name=f"approle-{approle.name}",
-        ttl_ms=settings.token_period_ms or settings.token_ttl_ms or DEFAULT_TTL_MS,
-        max_ttl_ms=None
-        if settings.token_period_ms
-        else settings.token_max_ttl_ms or DEFAULT_TTL_MS,
-        renewable=settings.token_renewable,
-        is_periodic=settings.token_period_ms > 0,
-        uses=settings.token_uses or None,
-        metadata={**secret_id.metadata, "role_name": approle.name},
-    )
+    return await retry_on_conflict(context, attempt)
 
 
 def _count_failure(context: RequestContext, client: str, reason: str) -> ApiError:

@@ -87,8 +87,8 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
     return ceilings
 
 
-def approle_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
-    """Return the ceilings of an AppRole or a secret ID that the caller creates, or raise a 403."""
+def login_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
+    """Return the ceilings that the caller leaves on the logins that it enables, or raise a 403."""
     return with_static_names(delegated_ceilings(context, roles), context.principal.static_names)
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from secure_store.api.credentials.login import DEFAULT_TTL_MS
+from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
 from secure_store.core.access import token_quotas
 from secure_store.core.access.tokens import RETENTION_MS, TokenSet
 from secure_store.core.keyspace import kv, plan
