@@ -175,6 +175,7 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     get_bytes = wrap_inline(client.SecureClient.get_bytes)
     set_bytes = wrap_inline(client.SecureClient.set_bytes)
     login = wrap_inline(client.SecureClient.login)
+    login_jwt = wrap_inline(client.SecureClient.login_jwt)
     renew_self = wrap_inline(client.SecureClient.renew_self)
     revoke_self = wrap_inline(client.SecureClient.revoke_self)
     create_child_token = wrap_inline(client.SecureClient.create_child_token)

@@ -8,7 +8,8 @@ routes.py          the route table, and the handlers for status and health
 pipeline/          the steps around every handler
 schemas.py         request bodies and queries
 keys/              reading, writing and watching keys
-credentials/       tokens, AppRoles and login
+credentials/       tokens and AppRoles
+jwt_login/         login for CI jobs and Kubernetes pods
 administration.py  policies, the audit log, promotion and key rotation
 events.py          the event stream
 reference/         route definitions and the OpenAPI document

@@ -226,6 +226,13 @@ class RoleMonitor(Protocol):
         """Log the warnings about a change that has taken effect."""
 
 
+class IssuerMonitor(Protocol):
+    """The refresher of the keys of JWT issuers."""
+
+    async def refresh_on_demand(self, path: str) -> bool:
+        """Refresh a mount's keys within the rate limit. Return False if the last fetch failed."""
+
+
 class KeyReader(Protocol):
     """The reader of decided data. Only `list_keys` checks permissions."""
 
@@ -438,6 +445,10 @@ class Service(Protocol):
     @property
     def role_monitor(self) -> RoleMonitor:
         """The check of each change of policy."""
+
+    @property
+    def issuers(self) -> IssuerMonitor:
+        """The refresher of the keys of JWT issuers."""
 
     @property
     def reader(self) -> KeyReader:

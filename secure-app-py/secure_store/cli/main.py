@@ -70,7 +70,9 @@ ADMIN_COMMANDS = (
     LazyCommand("init", "cluster.init:init_command", "Prepare the files for a new pair."),
     LazyCommand("key", "maintenance.keys:key_group", "Generate a master key, or rotate keys."),
     LazyCommand(
-        "login", "access.approles:login_command", "Log in with an AppRole, and print the new token."
+        "login",
+        "access.login:login_command",
+        "Log in with an AppRole or a JWT, and print the new token.",
     ),
     LazyCommand("policy", "access.policies:policy_group", "Show, change and test policies."),
     LazyCommand("promote", "cluster.promote:promote_command", "Make a replica the primary."),

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -14,6 +16,7 @@ from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
 from secure_store.vendor.nodekit.client.arguments import Duration, to_milliseconds
 from secure_store.vendor.nodekit.client.redaction import Redacted
+from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.formats.json_codec import to_json
 
 
@@ -67,8 +70,45 @@ class CredentialMethods(ABC):
         Raises:
             Unauthenticated: The credentials are wrong, expired or used up.
         """
-        body = _encode_body(role_id=role_id, secret_id=secret_id)
-        token = to_new_token(await self._mutate("POST", "/login", body))
+        return await self._log_in(role_id=role_id, secret_id=secret_id)
+
+    async def login_jwt(
+        self,
+        role: str | None = None,
+        *,
+        jwt_file: str | os.PathLike[str] | None = None,
+        jwt: str | None = None,
+        mount: str = "jwt",
+    ) -> NewToken:
+        """Log in with the JWT of a CI job or a pod, and use the new token for all further requests.
+
+        Call `renew_self` before the token expires, or log in again.
+
+        Args:
+            role: The name of the JWT role. The default is the mount's `default_role`.
+            jwt_file: The file that contains the JWT. Each call reads it again, because Kubernetes
+                replaces a pod's JWT before it expires.
+            jwt: The JWT itself, as an alternative to `jwt_file`.
+            mount: The path of the login method, such as `kubernetes`.
+
+        Returns:
+            The new token.
+
+        Raises:
+            Unauthenticated: The JWT was rejected. The message states why.
+            Refused: The mount or the role does not exist.
+            OSError: The file cannot be read.
+            ValueError: The file does not contain text.
+            TypeError: Both or neither of `jwt_file` and `jwt` were given.
+        """
+        if (jwt_file is None) == (jwt is None):
+            raise TypeError("pass either jwt_file or jwt")
+        if jwt_file is not None:
+            jwt = _read_jwt(jwt_file)
+        return await self._log_in(jwt=jwt, role=role, mount=mount)
+
+    async def _log_in(self, **credentials: str | None) -> NewToken:
+        token = to_new_token(await self._mutate("POST", "/login", _encode_body(**credentials)))
         self._session.set_token(token.token)
         return token
 
@@ -290,6 +330,10 @@ def to_new_token(response: NodeResponse) -> NewToken:
     fields = response.body
     undefined_roles = tuple(fields.get("undefined_roles", ()))
     return NewToken(fields["token"], fields["accessor"], fields.get("expires_ms"), undefined_roles)
+
+
+def _read_jwt(file: str | os.PathLike[str]) -> str:
+    return encoding.read_stripped(Path(file).expanduser())
 
 
 def _approle_path(name: str) -> str:

@@ -83,9 +83,11 @@ class Adopted(msgspec.Struct, frozen=True):
         approles: The number of AppRoles that were adopted or had secret IDs adopted.
         degraded: Whether the replica has not applied the adoption yet.
         limited_by: The roles that limit the adopted credentials, and so must remain defined.
+        jwt_entries: The number of adopted JWT roles and mounts.
     """
 
     tokens: int
     approles: int
     degraded: bool
     limited_by: tuple[str, ...] = ()
+    jwt_entries: int = 0

@@ -514,7 +514,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
 
     async def adopt_tokens(self, accessor: str) -> Adopted:
-        """Adopt the tokens, AppRoles and secret IDs that descend from another static token.
+        """Adopt the tokens, AppRoles, secret IDs, JWT roles and mounts of another static token.
 
         They then no longer depend on that token, so it can be retired. The client's own token must
         be a static token that is allowed to create all of them. If the call fails, repeat it.
@@ -530,15 +530,18 @@ class SecureClient(CredentialMethods, AsyncOnly):
             Conflict: The other token has no roles.
         """
         body = _encode_fields(accessor=accessor)
-        tokens = approles = 0
+        tokens = approles = jwt_entries = 0
         limits: set[str] = set()
         while True:
             response = await self._mutate("POST", "/tokens/adopt", body)
             tokens += response.body["tokens"]
             approles += response.body["approles"]
+            jwt_entries += response.body.get("jwt_entries", 0)
             limits.update(response.body["limited_by"])
             if not response.body["more"]:
-                return Adopted(tokens, approles, response.degraded, tuple(sorted(limits)))
+                return Adopted(
+                    tokens, approles, response.degraded, tuple(sorted(limits)), jwt_entries
+                )
 
     async def policies(self) -> dict[str, Rows]:
         """Read all policies.

@@ -5,6 +5,7 @@ import { MAX_ROWS, formatNumber, formatTimestamp, html, redraw } from "./kit.js"
 const VERBS = ["read", "write", "delete", "destroy", "list", "audit", "admin"];
 const PERMISSION_ACTIONS = new Set([
   "put_policy", "create_token", "create_child_token", "login", "renew_self", "renew_token", "revoke_self", "revoke_token", "adopt_tokens", "delete_approle",
+  "delete_jwt_role", "disable_auth",
 ]);
 
 export class Permissions {

@@ -15,6 +15,7 @@ from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
 from secure_store.node.failover_monitor import FailoverMonitor
+from secure_store.node.issuer_monitor import IssuerMonitor
 from secure_store.node.key_rotation import KeyRotation
 from secure_store.node.lifecycle.directory import OpenDirectory
 from secure_store.node.master_key_monitor import MasterKeyMonitor
@@ -50,6 +51,7 @@ class Health:
         checkpoints: CheckpointExchange,
         access_files: AccessFiles,
         role_monitor: RoleMonitor,
+        issuers: IssuerMonitor,
         master_key_monitor: MasterKeyMonitor,
         metrics: Metrics,
         watches: WatchHub,
@@ -69,6 +71,7 @@ class Health:
         self._checkpoints = checkpoints
         self._access_files = access_files
         self._role_monitor = role_monitor
+        self._issuers = issuers
         self._master_key_monitor = master_key_monitor
         self._metrics = metrics
         self._watches = watches
@@ -137,6 +140,7 @@ class Health:
             *self._directory.readiness_warnings(),
             *self._master_key_monitor.readiness_warnings(),
             *self._role_monitor.readiness_warnings(),
+            *self._issuers.readiness_warnings(),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),
             *self._access_files.readiness_warnings(),
             *self._engine.links.peer_warnings(),

@@ -51,6 +51,7 @@ from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
+from secure_store.node.issuer_monitor import IssuerMonitor
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.key_rotation import KeyRotation
 from secure_store.node.lifecycle.directory import Directory, OpenDirectory
@@ -192,6 +193,7 @@ class StoreNode:
         self.directory = OpenDirectory(directory, engine, self.disk.files)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
         self.role_monitor = RoleMonitor(self, access_files, self.routing.primary_command)
+        self.issuers = IssuerMonitor(self)
         self._master_key_monitor = MasterKeyMonitor(config, keyring)
         self.health = Health(
             config,
@@ -206,6 +208,7 @@ class StoreNode:
             checkpoints=self.checkpoints,
             access_files=access_files,
             role_monitor=self.role_monitor,
+            issuers=self.issuers,
             master_key_monitor=self._master_key_monitor,
             tls=tls,
             witness_tls=witness_tls,
@@ -253,6 +256,7 @@ class StoreNode:
         self._tasks = [
             start_restarting("static roles", replicate, self.disk.report_error),
             start_restarting("role check", self.role_monitor.run, self.disk.report_error),
+            start_restarting("issuer keys", self.issuers.run, self.disk.report_error),
             start_restarting("master key check", self._master_key_monitor.run),
         ]
         self._sweeper = ExpirySweeper(
@@ -405,6 +409,7 @@ class StoreNode:
         """Stop all background work, and flush the database and the audit log."""
         for task in self._tasks:
             task.cancel()
+        await self.issuers.stop()
         await self.engine.stop()
         if self._sweeper is not None:
             await self._sweeper.stop()

@@ -11,9 +11,11 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain, islice
 
 from secure_store.api.credentials import approle_registry
+from secure_store.api.jwt_login import registry as jwt_registry
 from secure_store.api.service import Availability, Service
 from secure_store.core.access.policy import BUILT_IN_ROLES
 from secure_store.core.access.policy_review import Policies, review_change
+from secure_store.core.access.tokens import inherited_principal
 from secure_store.storage.static_access import AccessFiles
 
 log = logging.getLogger(__name__)
@@ -119,6 +121,12 @@ class RoleMonitor:
                 approle, _ = stored
                 yield approle.principal_name, approle_registry.required_roles(service, approle)
             await asyncio.sleep(0)
+        for mount, _ in jwt_registry.all_mounts(service):
+            for name, role, _ in jwt_registry.all_roles(service, mount):
+                ceilings = jwt_registry.login_ceilings(mount, role)
+                login = inherited_principal(role.settings.roles, ceilings)
+                yield mount.principal_name(name), chain(*service.authorizer.role_sets(login))
+                await asyncio.sleep(0)
         now_ms = service.clock.now_ms()
         for count, token in enumerate(tuple(service.view.tokens.by_accessor.values()), 1):
             if (principal := service.view.tokens.find(token.token_hash, now_ms)) is not None:

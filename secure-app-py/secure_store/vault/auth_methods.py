@@ -1,91 +1,136 @@
-"""Vault's authentication methods. Tokens and AppRole are always enabled, and no other can be."""
+"""Vault's table of authentication methods, `sys/auth`.
+
+Tokens and AppRole are always enabled. The JWT and Kubernetes methods can be enabled at any path.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
+from secure_store.api.jwt_login import registry
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.core.access.policy import MAX_KEY_BYTES
 from secure_store.core.keyspace.internal_keys import APPROLES_PREFIX
-from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields, read_body
+from secure_store.vault.dialect import NO_CONTENT, envelope, no_content, plugin_fields, read_body
+from secure_store.vault.fields import Description, is_default
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-_DISPLAY_NAMES = {"kubernetes": "Kubernetes", "jwt": "JWT", "oidc": "OIDC"}
-_ADVICE = "use AppRole, at auth/approle"
 _CONFIG = {"default_lease_ttl": 0, "max_lease_ttl": 0, "token_type": "default-service"}
+_NO_SETTINGS = "a login method has no settings: set the TTLs of each {} instead"
 
-AUTH_METHODS = {
-    f"{method}/": {
+
+def _describe(method: str, description: str, uid: str = "") -> dict[str, object]:
+    return {
         "type": method,
         "description": description,
-        "accessor": f"auth_{method}_secure_store",
+        "accessor": f"auth_{method}_{uid or 'secure_store'}",
         "config": _CONFIG,
         "options": None,
-        **plugin_fields(f"auth/{method}"),
+        **plugin_fields(f"auth/{uid or method}"),
     }
-    for method, description in (("approle", ""), ("token", "tokens of this store"))
+
+
+_BUILT_IN_METHODS = {
+    "approle/": _describe("approle", ""),
+    "token/": _describe("token", "tokens of this store"),
 }
 
 
 class _Body(msgspec.Struct, frozen=True):
     type: str = ""
-    jwt: object = None
+    description: Description | None = None
+    config: dict[str, object] | None = None
+
+
+def visible_methods(request: RequestContext) -> dict[str, dict[str, object]]:
+    """Describe the built-in methods, and the mounts in which the caller may administer anything."""
+    authorizer, principal = request.service.authorizer, request.principal
+    return _BUILT_IN_METHODS | {
+        f"{mount.path}/": _describe(mount.type, mount.description, mount.uid)
+        for mount, _ in registry.all_mounts(request.service)
+        if authorizer.allows(principal, "admin", "admin")
+        or authorizer.allows_below(principal, "admin", f"auth/{mount.path}")
+    }
 
 
 def list_methods(request: RequestContext) -> Response:
     """Handle `GET sys/auth`."""
-    return envelope(
-        request, msgspec.json.encode(AUTH_METHODS), mount_type="system", is_flattened=True
-    )
+    data = msgspec.json.encode(visible_methods(request))
+    return envelope(request, data, mount_type="system", is_flattened=True)
 
 
 def read_method(request: RequestContext) -> Response:
     """Handle `GET sys/auth/<path>` and `GET sys/mounts/auth/<path>`, with an optional `/tune`."""
-    path = request.path_params["path"].strip("/")
-    name = path.removesuffix("/tune")
-    if f"{name}/" not in AUTH_METHODS:
-        raise ApiError(400, f"No auth engine at {name}/")
-    method = AUTH_METHODS[f"{name}/"]
-    data = method if name == path else {**_CONFIG, "description": method["description"]}
+    path, is_tune = _split_path(request)
+    method = visible_methods(request).get(f"{path}/")
+    if method is None:
+        raise ApiError(400, f"No auth engine at {path}/")
+    data = {**_CONFIG, "description": method["description"]} if is_tune else method
     return envelope(request, msgspec.json.encode(data), mount_type="system", is_flattened=True)
 
 
-def enable_method(request: RequestContext) -> Response:
-    """Accept `vault auth enable approle`, which setup scripts run, and reject anything else."""
+async def enable_method(request: RequestContext) -> Response:
+    """Handle `vault auth enable` and `vault auth tune`. Enabling AppRole has no effect."""
     access.require(request, "admin", "admin")
-    if request.path_params["path"].rstrip("/").endswith("/tune"):
-        raise ApiError(400, "a login method has no settings: set the TTLs of each AppRole instead")
-    method = read_body(request, _Body).type
-    if method != "approle":
-        raise _unsupported_error(method)
-    if request.path_params["path"].strip("/") != "approle":
-        raise ApiError(400, "AppRole is available only at its default path, auth/approle")
-    return NO_CONTENT
+    path, is_tune = _split_path(request)
+    body = read_body(request, _Body)
+    if is_tune:
+        if f"{path}/" in _BUILT_IN_METHODS:
+            raise ApiError(400, _NO_SETTINGS.format("AppRole"))
+        _reject_token_limits(read_body(request, dict[str, object]))
+        return no_content(await registry.set_description(request, path, body.description))
+    match body.type:
+        case "jwt" | "kubernetes" as method:
+            _reject_token_limits(body.config or {})
+            return no_content(await registry.enable(request, path, method, body.description or ""))
+        case "approle" if path == "approle":
+            return NO_CONTENT
+        case "approle":
+            raise ApiError(400, "AppRole is available only at its default path, auth/approle")
+        case _:
+            raise _unsupported_error(body.type)
 
 
-def disable_method(request: RequestContext) -> Response:
-    """Accept `vault auth disable approle` if no AppRole exists. Unlike Vault, delete nothing."""
+async def disable_method(request: RequestContext) -> Response:
+    """Handle `vault auth disable`. Unlike Vault, never delete AppRoles."""
     access.require(request, "admin", "admin")
     access.require_primary(request.service)
-    path = request.path_params["path"].strip("/")
+    path, is_tune = _split_path(request)
     if path == "token":
         raise ApiError(400, "token credential backend cannot be disabled")
     if path == "approle" and any(request.service.view.scan(APPROLES_PREFIX, "")):
         raise ApiError(400, "approle/ cannot be disabled: delete its AppRoles first")
-    return NO_CONTENT
+    return NO_CONTENT if is_tune else no_content(await registry.disable(request, path))
+
+
+def _split_path(request: RequestContext) -> tuple[str, bool]:
+    """Return the method's path and whether `/tune` follows it. Name it in the audit entry too."""
+    path = request.path_params["path"].strip("/")
+    request.key = f"auth/{path[:MAX_KEY_BYTES]}"
+    return path.removesuffix("/tune").rstrip("/"), path.endswith("/tune")
+
+
+def _reject_token_limits(settings: dict[str, object]) -> None:
+    """Raise ApiError 400 for a mount's setting that would limit its tokens in Vault."""
+    for name, default in _CONFIG.items():
+        if settings.get(name) not in (default, "system") and not is_default(settings.get(name)):
+            raise ApiError(400, _NO_SETTINGS.format("role"), field=name)
 
 
 def reject_method(request: RequestContext) -> Response:
     """Explain why a request below `auth/` is not served. This needs no token, like a login."""
-    mount, _, endpoint = request.path_params["path"].partition("/")
-    if mount in ("approle", "token"):
-        raise ApiError(404, f"auth/{mount}/{endpoint} is not supported by this store")
-    # Both methods send a `jwt` field, and may be mounted under any name.
-    if mount not in _DISPLAY_NAMES and read_body(request, _Body).jwt is not None:
-        raise ApiError(400, f"Kubernetes and JWT login are not supported: {_ADVICE}")
-    raise _unsupported_error(mount)
+    path = request.path_params["path"]
+    mounts = ("approle", "token", *registry.mount_paths(request.service))
+    if any(f"{path}/".startswith(f"{mount}/") for mount in mounts):
+        raise ApiError(404, f"auth/{path} is not supported by this store")
+    raise _unsupported_error(path.partition("/")[0])
 
 
 def _unsupported_error(method: str) -> ApiError:
-    name = _DISPLAY_NAMES.get(method, f'"{method[:64]}"')
-    return ApiError(400, f"the {name} login method is not supported: {_ADVICE}")
+    name = "OIDC" if method == "oidc" else f'"{method[:64]}"'
+    return ApiError(
+        400,
+        f"the {name} login method is not supported: use AppRole, at auth/approle",
+        detail="alternatively, enable a method of the type jwt or kubernetes",
+    )

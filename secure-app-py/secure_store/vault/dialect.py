@@ -12,7 +12,9 @@ import msgspec
 
 from secure_store.api.pipeline.access import (
     ESCALATION,
+    INVALID_JWT,
     INVALID_LOGIN,
+    INVALID_SERVICE_ACCOUNT,
     TOO_MANY_INVALID_TOKENS,
     bearer_token,
 )
@@ -132,6 +134,10 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
     match error.status:
         case 401 if error.error == INVALID_LOGIN:
             status, errors = 400, ["invalid role or secret ID"]
+        case 401 if error.error == INVALID_JWT:
+            status = 400
+        case 401 if error.error == INVALID_SERVICE_ACCOUNT:
+            status = 403
         case 403 if any(ESCALATION in value for _, value in headers):
             status, errors = 400, [f"child policies must be subset of parent: {ESCALATION}"]
         case 401 if find_token(request.headers):

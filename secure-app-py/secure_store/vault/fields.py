@@ -4,19 +4,47 @@ from __future__ import annotations
 
 import base64
 from contextlib import suppress
-from typing import Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import MAX_ROLES
-from secure_store.vault.dialect import NameList
+from secure_store.vault.dialect import NameList, read_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 
+S = TypeVar("S", bound=msgspec.Struct)
+Description = Annotated[str, msgspec.Meta(max_length=1024)]
+
+MAX_SETTINGS_BYTES = 256 * 1024
 # Vault's limits for a secret's custom_metadata.
 MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 128, 512
 # The metadata of every token stays in memory, so it has a lower limit.
 MAX_TOKEN_METADATA_BYTES = 2048
+
+
+def read_settings(request: RequestContext, struct: type[S]) -> S:
+    """Decode settings that restrict access. A null counts as an omitted field.
+
+    Raises:
+        ApiError: 400 if a field is invalid, or is unknown and has a value. Ignoring a misspelled or
+            unsupported restriction would let more clients in than the administrator intends.
+    """
+    if len(request.body) > MAX_SETTINGS_BYTES:
+        raise ApiError(400, f"the settings must not exceed {MAX_SETTINGS_BYTES} bytes")
+    fields = {k: v for k, v in read_body(request, dict[str, Any]).items() if v is not None}
+    for name, value in fields.items():
+        if name not in struct.__struct_fields__ and not is_default(value):
+            raise ApiError(400, f"{name[:64]} is not supported: check its spelling, or remove it")
+    try:
+        return msgspec.convert(fields, struct, strict=False)
+    except msgspec.ValidationError as e:
+        raise ApiError(400, "Invalid field", detail=str(e)) from None
+
+
+def is_default(value: object) -> bool:
+    """Return whether a value is one that Vault's clients send for a setting that is not in use."""
+    return not value or value in ("0", "0s", "false")
 
 
 def split_names(names: NameList) -> list[str]:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated
 
 import msgspec
 
@@ -25,13 +24,13 @@ from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.access.policy import Verb, has_irregular_segment
 from secure_store.core.keyspace.internal_keys import MOUNTS_KEY
 from secure_store.core.keyspace.plan import OperationFailedError, SetOp
-from secure_store.vault.auth_methods import AUTH_METHODS
+from secure_store.vault.auth_methods import visible_methods
 from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields
+from secure_store.vault.fields import Description
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 ROOT_MOUNT = "secret"
 MAX_ATTEMPTS = 16
-MAX_DESCRIPTION_CHARACTERS = 1024
 # Vault uses these paths for its own APIs.
 RESERVED = ("sys", "auth", "identity", "cubbyhole")
 # The endpoints that are followed by the path of a secret. The only other one is `config`.
@@ -53,7 +52,7 @@ class _MountRequest(msgspec.Struct, frozen=True):
     """The body of a request that enables or tunes a mount. Lease settings do not apply to KV."""
 
     type: str = ""
-    description: Annotated[str, msgspec.Meta(max_length=MAX_DESCRIPTION_CHARACTERS)] | None = None
+    description: Description | None = None
     options: dict[str, str | int] | None = None
 
 
@@ -128,7 +127,7 @@ async def list_mounts(request: RequestContext) -> Response:
 
 async def list_ui_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/internal/ui/mounts`, which also lists the authentication methods."""
-    data = {"secret": await _visible_mounts(request), "auth": AUTH_METHODS}
+    data = {"secret": await _visible_mounts(request), "auth": visible_methods(request)}
     return envelope(request, _encode(data))
 
 

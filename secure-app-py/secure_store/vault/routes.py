@@ -7,7 +7,16 @@ from functools import partial
 
 from secure_store.api.pipeline.request import Dialect, Handler, RequestContext, Response
 from secure_store.api.reference.openapi import define_route
-from secure_store.vault import approles, auth_methods, mounts, secrets, system, terraform, tokens
+from secure_store.vault import (
+    approles,
+    auth_methods,
+    jwt_login,
+    mounts,
+    secrets,
+    system,
+    terraform,
+    tokens,
+)
 from secure_store.vault.capabilities import capabilities_self
 from secure_store.vault.dialect import DIALECT
 from secure_store.vendor.nodekit.http.request import unquote_utf8
@@ -113,6 +122,11 @@ def _auth_routes(
     ]
 
 
+def _login_routes(mount: str, handler: Handler) -> list[Route]:
+    path = f"/v1/auth/{mount}/login"
+    return _routes("POST PUT", path, handler, "vault/login", is_write=True, is_public=True)
+
+
 _auth_writes = partial(_auth_routes, is_write=True)
 
 _TOKEN_ROUTES = (
@@ -131,14 +145,7 @@ _TOKEN_ROUTES = (
 
 _ROLE = "approle/role/{name}"
 _APPROLE_ROUTES = (
-    *_routes(
-        "POST PUT",
-        "/v1/auth/approle/login",
-        approles.login,
-        "vault/login",
-        is_write=True,
-        is_public=True,
-    ),
+    *_login_routes("approle", approles.login),
     *_auth_routes("LIST", "approle/role", approles.list_roles, "list_approles"),
     *_auth_routes("GET", _ROLE, approles.read_role, "get_approle"),
     *_auth_writes("POST", _ROLE, approles.write_role, "put_approle"),
@@ -162,6 +169,18 @@ _APPROLE_ROUTES = (
     ),
 )
 
+# The routes of roles come first, because a role may be called `config` or `login`.
+_JWT_ROLE = "{mount*}/role/{name}"
+_JWT_ROUTES = (
+    *_auth_routes("GET", _JWT_ROLE, jwt_login.read_role, "get_jwt_role"),
+    *_auth_writes("POST", _JWT_ROLE, jwt_login.write_role, "put_jwt_role"),
+    *_auth_writes("DELETE", _JWT_ROLE, jwt_login.delete_role, "delete_jwt_role"),
+    *_auth_routes("LIST", "{mount*}/role", jwt_login.list_roles, "list_jwt_roles"),
+    *_auth_routes("GET", "{mount*}/config", jwt_login.read_config, "get_jwt_config"),
+    *_auth_writes("POST", "{mount*}/config", jwt_login.write_config, "put_jwt_config"),
+    *_login_routes("{mount*}", jwt_login.login),
+)
+
 _AUTH_METHOD = "/v1/sys/auth/{path*}"
 _AUTH_MOUNT = "/v1/sys/mounts/auth/{path*}"
 _MOUNT = "/v1/sys/mounts/{path*}"
@@ -177,7 +196,9 @@ ROUTES = (
     ),
     *_routes("GET", "/v1/sys/mounts", mounts.list_mounts, "vault/mounts"),
     *_routes("GET", _AUTH_MOUNT, auth_methods.read_method, "vault/auth_methods"),
-    *_routes("POST PUT", _AUTH_MOUNT, auth_methods.enable_method, "vault/enable_auth"),
+    *_routes(
+        "POST PUT", _AUTH_MOUNT, auth_methods.enable_method, "vault/enable_auth", is_write=True
+    ),
     *_routes("GET", _MOUNT, mounts.read_mount, "vault/mount"),
     *_routes("POST PUT", _MOUNT, mounts.enable_mount, "vault/enable_mount", is_write=True),
     *_routes("DELETE", _MOUNT, mounts.disable_mount, "vault/disable_mount", is_write=True),
@@ -185,11 +206,16 @@ ROUTES = (
     *_routes("GET", _UI_MOUNTS + "/{path*}", mounts.read_mount, "vault/mount"),
     *_routes("GET", "/v1/sys/auth", auth_methods.list_methods, "vault/auth_methods"),
     *_routes("GET", _AUTH_METHOD, auth_methods.read_method, "vault/auth_methods"),
-    *_routes("POST PUT", _AUTH_METHOD, auth_methods.enable_method, "vault/enable_auth"),
-    *_routes("DELETE", _AUTH_METHOD, auth_methods.disable_method, "vault/disable_auth"),
+    *_routes(
+        "POST PUT", _AUTH_METHOD, auth_methods.enable_method, "vault/enable_auth", is_write=True
+    ),
+    *_routes(
+        "DELETE", _AUTH_METHOD, auth_methods.disable_method, "vault/disable_auth", is_write=True
+    ),
     *_routes("POST PUT", "/v1/sys/capabilities-self", capabilities_self, "vault/capabilities"),
     *_TOKEN_ROUTES,
     *_APPROLE_ROUTES,
+    *_JWT_ROUTES,
     *_routes(
         "POST PUT",
         "/v1/auth/{path*}",

@@ -15,7 +15,7 @@ from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
-from secure_store.core.access.token_quotas import APPROLE_PREFIX
+from secure_store.core.access.token_quotas import JWT_PREFIX, LOGIN_PREFIXES
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.vault.dialect import (
@@ -144,7 +144,13 @@ def _whole_seconds(ms: int) -> int:
 
 
 def _is_login(token: PutToken) -> bool:
-    return token.parent.startswith(APPROLE_PREFIX)
+    return token.parent.startswith(LOGIN_PREFIXES)
+
+
+def _creation_path(token: PutToken) -> str:
+    if token.parent.startswith(JWT_PREFIX):
+        return f"auth/{token.parent.removeprefix(JWT_PREFIX).rpartition('/')[0]}/login"
+    return "auth/approle/login" if _is_login(token) else "auth/token/create"
 
 
 def _is_orphan(token: PutToken) -> bool:
@@ -247,7 +253,7 @@ def _describe(request: RequestContext, token: PutToken, secret: str) -> Response
         "num_uses": max(0, token.uses_left),
         "renewable": token.renewal_ms > 0,
         "orphan": _is_orphan(token),
-        "path": "auth/approle/login" if _is_login(token) else "auth/token/create",
+        "path": _creation_path(token),
         "type": "service",
         "entity_id": "",
         "meta": token.metadata or None,

@@ -309,12 +309,6 @@ def test_secret_id_metadata_accepts_vaults_forms(
         assert found.json["data"]["metadata"] == expected
 
 
-def test_jwt_login_is_refused_by_name(store: Store) -> None:
-    result = store.send("POST", "/login", {"role": "web", "jwt": "a.b.c"}, token="")
-    assert result.status == 400
-    assert "Kubernetes and JWT" in result.json["error"]
-
-
 def test_restore_without_tokens_keeps_approles_but_drops_secret_ids(
     store: Store, tmp_path: Path
 ) -> None:

@@ -154,7 +154,7 @@ def test_credentials_from_vault_can_be_kept(store: Store) -> None:
         ("auth/jwt/login", {"role": "web", "jwt": "a.b.c"}, "JWT"),
         ("auth/clusters/prod/login", {"role": "web", "jwt": "a.b.c"}, "Kubernetes and JWT"),
         ("auth/userpass/login/ana", {"password": "x"}, "userpass"),
-        ("sys/auth/k8s", {"type": "kubernetes"}, "Kubernetes"),
+        ("sys/auth/sso", {"type": "oidc"}, "OIDC"),
         ("auth/approle/role/open", {"bind_secret_id": False}, "bind_secret_id"),
         ("auth/approle/role/open", {"token_bound_cidrs": "10.0.0.0/8"}, "token_bound_cidrs"),
         ("auth/token/create", {"no_parent": True}, "no_parent"),

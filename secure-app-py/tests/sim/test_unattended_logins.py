@@ -40,7 +40,7 @@ async def log_in(pair: SimulatedPair, credentials: dict[str, str]) -> Reply:
 async def test_node_warns_before_the_limit_and_names_a_remedy_that_works(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(token_quotas, "MAX_TOKENS_PER_APPROLE", 5)
+    monkeypatch.setattr(token_quotas, "MAX_TOKENS_PER_LOGIN_ROLE", 5)
     credentials = await create_approle(pair)
     for count in range(1, 6):
         assert (await log_in(pair, credentials)).status == 200
@@ -59,7 +59,7 @@ async def test_node_warns_before_the_limit_and_names_a_remedy_that_works(
 async def test_oldest_batch_token_makes_room_after_a_restart(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(token_quotas, "MAX_TOKENS_PER_APPROLE", 5)
+    monkeypatch.setattr(token_quotas, "MAX_TOKENS_PER_LOGIN_ROLE", 5)
     clocks = pair.freeze_cluster_time()
     await pair.start()
     credentials, tokens = await create_approle(pair, token_type="batch"), []

@@ -9,7 +9,7 @@ single revocation would reach them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 import msgspec
@@ -17,6 +17,9 @@ import msgspec
 from secure_store.api.credentials import approle_registry
 from secure_store.api.credentials.approle_registry import AppRole, StoredSecretId
 from secure_store.api.credentials.login_methods import retry_on_conflict
+from secure_store.api.credentials.token_lifecycle import Ceilings
+from secure_store.api.jwt_login import registry as jwt_registry
+from secure_store.api.jwt_login.entries import JwtRole, Mount
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
@@ -33,12 +36,14 @@ BATCH_SIZE = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class _AffectedAppRole:
-    """An AppRole that the adoption changes, with the secret IDs that it changes."""
+class _AffectedEntry:
+    """An AppRole with its secret IDs, a JWT role or a JWT mount, which the adoption changes."""
 
-    approle: AppRole
-    version: int
-    secret_ids: list[StoredSecretId]
+    permission_key: str  # The key on which the caller needs `admin`.
+    role_sets: set[tuple[str, ...]]  # The roles that its logins can get.
+    inherited: list[Ceilings]  # Its ceilings before the adoption.
+    ops: Iterable[Op]
+    is_approle: bool = False
 
 
 async def adopt_tokens(context: RequestContext) -> Response:
@@ -64,21 +69,26 @@ async def adopt_tokens(context: RequestContext) -> Response:
             )
             raise ApiError(409, "Token is suspended", detail=detail)
         adoption = Adoption(name, principal.name, bounds)
-        approles, tokens = list(_find_approles(service, adoption)), _find_tokens(service, adoption)
-        _authorize(context, approles, tokens)
+        entries, tokens = list(_find_entries(service, adoption)), _find_tokens(service, adoption)
+        _authorize(context, entries, tokens)
         ops: list[Op] = []
-        approle_count = 0
-        while approle_count < len(approles) and len(ops) < BATCH_SIZE:
-            ops += _approle_ops(approles[approle_count], adoption)
-            approle_count += 1
+        count = 0
+        while count < len(entries) and len(ops) < BATCH_SIZE:
+            ops += entries[count].ops
+            count += 1
+        approle_count = sum(entry.is_approle for entry in entries[:count])
         tokens = tokens[: max(0, BATCH_SIZE - len(ops))]
         ops += [AdoptOp(token.accessor, adoption) for token in tokens]
         context.detail = f"tokens={len(tokens)} approles={approle_count}"
+        if jwt_count := count - approle_count:
+            context.detail += f" jwt_entries={jwt_count}"
         _, headers = await submit_write(context, tuple(ops), cache_response=False)
         # Search again, because a login may have been planned just before this write.
-        has_more = bool(_find_tokens(service, adoption)) or any(_find_approles(service, adoption))
-        limits = _find_limits(adoption, approles[:approle_count], tokens)
-        body = TokensAdopted("ok", len(tokens), approle_count, has_more, limits)
+        has_more = bool(_find_tokens(service, adoption)) or any(_find_entries(service, adoption))
+        limits = _find_limits(adoption, entries[:count], tokens)
+        body = TokensAdopted(
+            "ok", len(tokens), approle_count, has_more, limits, jwt_count or msgspec.UNSET
+        )
         return json_response(body, headers)
 
     return await retry_on_conflict(context, attempt)
@@ -89,7 +99,27 @@ def _find_tokens(service: Service, adoption: Adoption) -> list[PutToken]:
     return [token for token in tokens if adoption.applies_to_token(token)]
 
 
-def _find_approles(service: Service, adoption: Adoption) -> Iterator[_AffectedAppRole]:
+def _find_entries(service: Service, adoption: Adoption) -> Iterator[_AffectedEntry]:
+    yield from _find_approles(service, adoption)
+    for mount, version in jwt_registry.all_mounts(service):
+        if adoption.applies_to(mount.ceilings):
+            yield _AffectedEntry(
+                jwt_registry.config_path(mount.path),
+                jwt_registry.granted_role_sets(service, mount),
+                [mount.ceilings],
+                [_adopt_entry(mount.key, mount, version, adoption)],
+            )
+        for name, role, role_version in jwt_registry.all_roles(service, mount):
+            if adoption.applies_to(role.ceilings):
+                yield _AffectedEntry(
+                    jwt_registry.role_path(mount.path, name),
+                    {role.settings.roles},
+                    [role.ceilings],
+                    [_adopt_entry(mount.roles_prefix + name, role, role_version, adoption)],
+                )
+
+
+def _find_approles(service: Service, adoption: Adoption) -> Iterator[_AffectedEntry]:
     for name in approle_registry.all_names(service):
         approle, version = approle_registry.require(service, name)
         secret_ids = [
@@ -98,49 +128,55 @@ def _find_approles(service: Service, adoption: Adoption) -> Iterator[_AffectedAp
             if adoption.applies_to(stored.secret_id.ceilings)
         ]
         if secret_ids or adoption.applies_to(approle.ceilings):
-            yield _AffectedAppRole(approle, version, secret_ids)
+            yield _AffectedEntry(
+                f"approles/{name}",
+                {approle.settings.roles},
+                [approle.ceilings, *(stored.secret_id.ceilings for stored in secret_ids)],
+                _approle_ops(approle, version, secret_ids, adoption),
+                is_approle=True,
+            )
 
 
 def _find_limits(
-    adoption: Adoption, approles: list[_AffectedAppRole], tokens: list[PutToken]
+    adoption: Adoption, entries: list[_AffectedEntry], tokens: list[PutToken]
 ) -> list[str]:
     """Return the roles that limit any of these credentials after the adoption."""
-    inherited = {token.ceilings for token in tokens}
-    for affected in approles:
-        inherited.add(affected.approle.ceilings)
-        inherited.update(stored.secret_id.ceilings for stored in affected.secret_ids)
+    inherited = {token.ceilings for token in tokens}.union(*(each.inherited for each in entries))
     return role_names(tuple(roles for each in inherited for roles in (*each, *adoption.ceilings)))
 
 
 def _authorize(
-    context: RequestContext, approles: list[_AffectedAppRole], tokens: list[PutToken]
+    context: RequestContext, entries: list[_AffectedEntry], tokens: list[PutToken]
 ) -> None:
     """Raise a 403 unless the caller could have created all of these credentials."""
-    for affected in approles:
-        access.require(context, "admin", f"approles/{affected.approle.name}")
-    role_sets = {token.roles for token in tokens} | {a.approle.settings.roles for a in approles}
+    for entry in entries:
+        access.require(context, "admin", entry.permission_key)
+    role_sets = {token.roles for token in tokens}.union(*(entry.role_sets for entry in entries))
     if any(
         context.service.authorizer.would_escalate(context.principal, roles) for roles in role_sets
     ):
         raise access.forbidden_error(access.ESCALATION)
 
 
-def _approle_ops(affected: _AffectedAppRole, adoption: Adoption) -> list[Op]:
+def _adopt_entry(
+    key: str, entry: AppRole | JwtRole | Mount, version: int, adoption: Adoption
+) -> Op:
+    adopted = msgspec.structs.replace(entry, ceilings=adoption.apply(entry.ceilings))
+    return SetOp(key, msgspec.json.encode(adopted), version)
+
+
+def _approle_ops(
+    approle: AppRole, version: int, secret_ids: list[StoredSecretId], adoption: Adoption
+) -> Iterator[Op]:
     # The AppRole always gets a new version, which makes a concurrent login read both again.
-    approle = msgspec.structs.replace(
-        affected.approle, ceilings=adoption.apply(affected.approle.ceilings)
-    )
-    ops: list[Op] = [SetOp(approle.key, msgspec.json.encode(approle), affected.version)]
-    for stored in affected.secret_ids:
+    yield _adopt_entry(approle.key, approle, version, adoption)
+    for stored in secret_ids:
         # A key's version number counts its uses, so the key starts again with the remaining uses.
         secret_id = msgspec.structs.replace(
             stored.secret_id,
             ceilings=adoption.apply(stored.secret_id.ceilings),
             max_uses=stored.uses_left or 0,
         )
-        ops += [
-            CheckOp(stored.key, stored.version),
-            DestroyOp(stored.key, None),
-            SetOp(stored.key, msgspec.json.encode(secret_id)),
-        ]
-    return ops
+        yield CheckOp(stored.key, stored.version)
+        yield DestroyOp(stored.key, None)
+        yield SetOp(stored.key, msgspec.json.encode(secret_id))

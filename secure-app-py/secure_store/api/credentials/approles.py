@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from secure_store.api.credentials import approle_registry as registry
 from secure_store.api.credentials.login import log_in
 from secure_store.api.credentials.token_lifecycle import undefined_roles
 from secure_store.api.credentials.tokens import new_token_response
+from secure_store.api.jwt_login import login as jwt_login
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
 from secure_store.api.reference.openapi import define_route
@@ -71,22 +72,22 @@ class DestroySecretIdBody(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 
 
 class LoginBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /login`.
+    """The body of `POST /login`, with either an AppRole's credentials or a JWT.
 
     Attributes:
         role_id: The identifier of the AppRole, which acts as its user name. Example:
             "8b71ad02-1b61-40d5-8960-da4a04316c8e"
         secret_id: One of the AppRole's secret IDs. Example: "ssi_..."
+        jwt: The JWT of a CI job or a pod. Example: "eyJ..."
+        role: The JWT role. The default is the mount's `default_role`. Example: "deploy"
+        mount: The path of the JWT or Kubernetes login method. Example: "jwt"
     """
 
-    role_id: Credential
-    secret_id: Credential
-
-
-class _LoginMethod(msgspec.Struct, frozen=True):
-    """The field by which a Kubernetes or JWT login is recognized."""
-
-    jwt: object = None
+    role_id: Credential | UnsetType = UNSET
+    secret_id: Credential | UnsetType = UNSET
+    jwt: str | UnsetType = UNSET
+    role: Annotated[str, Meta(max_length=128)] = ""
+    mount: Annotated[str, Meta(max_length=256)] = "jwt"
 
 
 class AppRoleNames(msgspec.Struct, frozen=True):
@@ -197,11 +198,17 @@ DEFAULT_TOKEN_TTL_MS = 3_600_000
 
 
 async def login(context: RequestContext) -> Response:
-    """Exchange an AppRole's credentials for a token."""
-    if read_json(context, _LoginMethod).jwt is not None:
-        detail = "log in with an AppRole's role_id and secret_id"
-        raise ApiError(400, "Kubernetes and JWT login are not supported", detail=detail)
+    """Exchange an AppRole's credentials or a JWT for a token."""
     body = read_json(context, LoginBody, check_nested_keys=True)
+    if body.jwt is not UNSET:
+        if body.role_id is not UNSET or body.secret_id is not UNSET:
+            detail = "send either a JWT or an AppRole's credentials"
+            raise ApiError(400, "Invalid field", field="jwt", detail=detail)
+        issued = await jwt_login.log_in(context, body.mount.strip("/"), body.role, body.jwt)
+        return new_token_response(context, issued)
+    if body.role_id is UNSET or body.secret_id is UNSET:
+        field = "role_id" if body.role_id is UNSET else "secret_id"
+        raise ApiError(400, "Missing field", field=field)
     return new_token_response(context, await log_in(context, body.role_id, body.secret_id))
 
 
@@ -319,8 +326,9 @@ ROUTES = (
         "POST",
         "/login",
         login,
-        "Exchange an AppRole's role ID and secret ID for a token",
+        "Exchange an AppRole's role ID and secret ID, or a JWT, for a token",
         body=LoginBody,
+        body_variants=({"required": ["role_id", "secret_id"]}, {"required": ["jwt"]}),
         response=TokenMade,
         error_statuses=(401, 421, 429, 503, 507),
         headers=("X-Replication",),

@@ -92,8 +92,8 @@ OPERATIONS = {
         "Needs no permission."
     ),
     "login": (
-        "Returns a renewable token with the AppRole's roles. Needs no token. Logins are "
-        "rate-limited for each address and role ID."
+        "Returns a token with the roles of the AppRole or the JWT role. Needs no token. Failed "
+        "AppRole logins are rate-limited for each address and role ID."
     ),
     "list_approles": (
         "Returns the name of each AppRole for which the caller has `admin` on `approles/<name>`."
@@ -198,6 +198,7 @@ BODY_EXAMPLES = {
             {"op": "set", "key": "app/password", "value": "s3cret"},
         ]
     },
+    "login": {"role_id": "8b71ad02-1b61-40d5-8960-da4a04316c8e", "secret_id": "ssi_..."},
     "create_token": {"roles": ["user"], "name": "ci", "ttl_ms": 3_600_000},
     "create_child_token": {"name": "one-job", "ttl_ms": 600_000},
 }

@@ -111,5 +111,7 @@ def build_document(routes: Sequence[Route], title: str) -> bytes:
             operation["security"] = []
         if route.body is not None:  # A missing body counts as `{}`.
             fields = msgspec.structs.fields(route.body)
-            operation["requestBody"]["required"] = any(field.required for field in fields)
+            operation["requestBody"]["required"] = bool(route.body_variants) or any(
+                field.required for field in fields
+            )
     return msgspec.json.encode(spec)

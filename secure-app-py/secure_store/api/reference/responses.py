@@ -179,8 +179,8 @@ class TokenInfo(_StrictResponse, frozen=True):
         created_ms: The time of creation, in UTC milliseconds. Example: 1767225600000
         expires_ms: The expiry time in UTC milliseconds, or null for never. Example: 1767229200000
         uses_left: The number of remaining requests, or null for unlimited. Example: 100
-        parent: The accessor of the token that created it, or the name of a static token or an
-            AppRole. Example: "file:ops"
+        parent: The accessor of the token that created it, or the name of a static token, an
+            AppRole or a JWT role. Example: "file:ops"
         limited_by: The roles of its creators and adopters, which permanently limit the token.
             Example: ["admin"]
     """
@@ -280,6 +280,7 @@ class TokensAdopted(_StrictResponse, frozen=True):
         approles: The number of AppRoles that were adopted or had secret IDs adopted. Example: 2
         more: Whether the request must be repeated to adopt the rest. Example: false
         limited_by: The roles that permanently limit the adopted credentials. Example: ["admin"]
+        jwt_entries: The number of adopted JWT roles and mounts, omitted if it is 0. Example: 2
     """
 
     status: Ok
@@ -287,6 +288,7 @@ class TokensAdopted(_StrictResponse, frozen=True):
     approles: int
     more: bool
     limited_by: list[str]
+    jwt_entries: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class Policies(_StrictResponse, frozen=True):

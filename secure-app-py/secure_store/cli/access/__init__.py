@@ -4,8 +4,9 @@ Read the modules in this order:
 
 ```
 policies.py     policy
-credentials.py  the options and output of the next two modules
+credentials.py  the options and output of the next three modules
 tokens.py       token
-approles.py     approle and login
+approles.py     approle
+login.py        login
 ```
 """

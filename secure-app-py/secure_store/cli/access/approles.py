@@ -1,8 +1,7 @@
-"""The `approle` commands, and `login`."""
+"""The `approle` commands."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
@@ -18,25 +17,17 @@ from secure_store.cli.access.credentials import (
     report_revocation,
     warn_about_roles,
 )
-from secure_store.cli.client.values import read_file
 from secure_store.cli.common import (
-    SECRET_ID_VARIABLE,
-    TOKEN_VARIABLE,
     echo,
-    expand_path,
     format_time,
     warn,
 )
-from secure_store.cli.parsing import Command, Group
+from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
-from secure_store.client import NewSecretId, NotFound, SecureClient
-from secure_store.config import ConfigError
+from secure_store.client import NotFound, SecureClient
 from secure_store.core.access.policy import check_role_name
 from secure_store.vendor.nodekit.cli import terminal
-from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.system import process
-
-ROLE_ID_VARIABLE = "SECURE_STORE_ROLE_ID"
 
 
 def _parse_name(name: str) -> str:
@@ -188,70 +179,3 @@ def destroy_secret_id(connection: ConnectionOptions, name: str, accessor: str) -
     """Remove a secret ID. The tokens from its logins remain valid."""
     result = run_admin_request(connection, lambda client: client.destroy_secret_id(name, accessor))
     return report_revocation(f"destroyed {accessor}", result)
-
-
-@click.command(
-    "login",
-    cls=Command,
-    examples=[f"export {TOKEN_VARIABLE}=$(main.py login --secret_id_file web.secret)"],
-)
-@click.option(
-    "--role_id", help=f"The role ID. Default: the one in the file, or ${ROLE_ID_VARIABLE}."
-)
-@click.option(
-    "--secret_id_file",
-    metavar="FILE",
-    help="File with the secret ID or the output of `approle secret-id`, or - for stdin. "
-    f"Default: ${SECRET_ID_VARIABLE}.",
-)
-@click.option(
-    "--out", metavar="FILE", help="Write the token to this file (mode 0600), replacing it."
-)
-@connection_options()
-def login_command(
-    connection: ConnectionOptions, role_id: str | None, secret_id_file: str | None, out: str | None
-) -> None:
-    """Log in with an AppRole, and print the new token."""
-    stored_role_id, secret_id = _read_secret_id(secret_id_file)
-    role_id = role_id or stored_role_id or encoding.strip(os.environ.get(ROLE_ID_VARIABLE, ""))
-    if not role_id:
-        raise ConfigError(f"a role ID is required: use --role_id or set {ROLE_ID_VARIABLE}")
-    if (
-        out
-        and secret_id_file
-        and expand_path(out).resolve() == expand_path(secret_id_file).resolve()
-    ):
-        raise ConfigError(f"--out: {out} contains the secret ID and will not be overwritten")
-
-    token = deliver(
-        connection,
-        out,
-        create=lambda client: client.login(role_id, secret_id),
-        render=lambda created: created.token,
-        revoke=lambda client, _: client.revoke_self(),
-        needs_token=False,
-        may_replace=True,
-    )
-    warn_about_roles(token.undefined_roles)
-    report_file(out, token.accessor, token.expires_ms)
-
-
-def _read_secret_id(file: str | None) -> tuple[str, str]:
-    """Return the role ID, which may be empty, and the secret ID. Raise `ConfigError`."""
-    if file is None:
-        text = os.environ.get(SECRET_ID_VARIABLE, "")
-    else:
-        try:
-            text = encoding.decode(read_file(file))
-        except encoding.TextError as e:
-            raise ConfigError(f"--secret_id_file: {file} is {e}") from None
-    text = encoding.strip(text)
-    if not text:
-        raise ConfigError(
-            f"a secret ID is required: use --secret_id_file or set {SECRET_ID_VARIABLE}"
-        )
-    try:
-        credentials = msgspec.json.decode(text, type=NewSecretId)
-    except (msgspec.DecodeError, UnicodeError):
-        return "", text
-    return credentials.role_id, credentials.secret_id

@@ -207,6 +207,7 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
 
     If ACCESSOR names a static token, such as file:ops or demo:admin, only its descendants are
     revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
+    jwt:MOUNT/NAME does the same for a JWT role.
 
     Exit code 0 means that both nodes have applied the revocation. Exit code 3 means that the
     replica is unreachable and will apply it when it reconnects.
@@ -222,13 +223,15 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
 def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     """Adopt the descendants of the static token NAME.
 
-    Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles and
-    secret IDs that descend from NAME. The exit codes are those of `revoke`.
+    Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles,
+    secret IDs, JWT roles and mounts that descend from NAME. The exit codes are those of `revoke`.
     """
     result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
-    if not (result.tokens or result.approles):
+    if not (result.tokens or result.approles or result.jwt_entries):
         warn(f"{process.program}: warning: nothing descends from {name}, or it is misspelled")
     message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
+    if result.jwt_entries:
+        message += f", and {result.jwt_entries} JWT roles and mounts"
     exit_code = report_revocation(message, Written(None, result.degraded))
     if result.limited_by:
         echo(f"these roles still limit them, and must stay defined: {', '.join(result.limited_by)}")

@@ -104,6 +104,7 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> Non
         "had before; the other node and the witness need empty data directories, "
         "which must be prepared again if they use --require_prepared_dir"
     )
+    echo("any JWT roles and mounts are as they were at the backup, and accept logins; check them")
     if not without_tokens:
         echo("tokens revoked after the backup are valid again; check the token list")
         echo(

@@ -8,6 +8,7 @@ tokens.py           tokens and their principals
 privilege_check.py  whether some roles allow more than others
 policy_review.py    warnings about a change of policy
 watch_scope.py      the rules that apply to a watch
+claims.py           whether a JWT has the claims that a login requires
 token_quotas.py     limits on the number of tokens
 limiter.py          limits on the rate of invalid tokens
 ```

@@ -1,8 +1,8 @@
 """The limits on the number of tokens, and the counts that they are checked against.
 
 Logins and the children of ordinary tokens count toward the quota of their *owner*, which is an
-AppRole or a token. One owner cannot fill the token table, and all owners together still leave room
-for an administrator's tokens.
+AppRole, a JWT role or a token. One owner cannot fill the token table, and all owners together still
+leave room for an administrator's tokens.
 """
 
 from __future__ import annotations
@@ -12,20 +12,21 @@ from collections.abc import Callable
 
 from secure_store.core.keyspace.changes import PutToken
 
-APPROLE_PREFIX = "approle:"  # Starts the parent and the quota owner of a login's token.
+# These start the parent and the quota owner of a login's token.
+APPROLE_PREFIX, JWT_PREFIX = LOGIN_PREFIXES = ("approle:", "jwt:")
 MAX_TOKENS = 100_000
 MAX_QUOTA_TOKENS = 90_000
 MAX_TOKENS_PER_OWNER = 10_000
 # At Vault's default TTL of 32 days, one login per minute keeps 46,080 tokens valid.
-MAX_TOKENS_PER_APPROLE = 60_000
+MAX_TOKENS_PER_LOGIN_ROLE = 60_000
 WARNING_PERCENT = 80
 # A younger batch token never makes room, so a flood of logins cannot end the jobs that are running.
 MIN_EVICTION_AGE_MS = 3_600_000
 
 
 def owner_limit(owner: str) -> int:
-    """Return how many valid tokens an AppRole or a token may have."""
-    return MAX_TOKENS_PER_APPROLE if owner.startswith(APPROLE_PREFIX) else MAX_TOKENS_PER_OWNER
+    """Return how many valid tokens an owner may have."""
+    return MAX_TOKENS_PER_LOGIN_ROLE if owner.startswith(LOGIN_PREFIXES) else MAX_TOKENS_PER_OWNER
 
 
 def describe_remedy(
@@ -37,9 +38,10 @@ def describe_remedy(
     `command` formats a subcommand. The default suits a response, because the node knows neither
     the client's program nor its files.
     """
-    if owner and owner.startswith(APPROLE_PREFIX):
+    if owner and owner.startswith(LOGIN_PREFIXES):
         revoke = command("token", "revoke", owner)
-        return f"lower the AppRole's token_ttl, and revoke its existing tokens by running {revoke}"
+        kind = "AppRole" if owner.startswith(APPROLE_PREFIX) else "JWT role"
+        return f"lower the {kind}'s token_ttl, and revoke its existing tokens by running {revoke}"
     targets = "the unused children" if owner else "the parents with the most tokens"
     listing = command("token", "list")
     return f"give new tokens a shorter TTL, and revoke {targets}. To find them, run {listing}"
@@ -53,7 +55,7 @@ class TokenQuotas:
         near_limit: The owners that have used `WARNING_PERCENT` of their quota.
         exhausted: The accessors of the tokens without uses left, oldest first. They stay in the
             table until it is full, because their last request or stream may still be running.
-        batches: The accessors of each AppRole's batch tokens, oldest first. A *batch token* is a
+        batches: The accessors of each owner's batch tokens, oldest first. A *batch token* is a
             token from a login that cannot be renewed.
     """
 
@@ -74,7 +76,7 @@ class TokenQuotas:
         token = new or old
         if token is not None and token.quota_owner and was_usable != is_usable:
             self._count(token.quota_owner, 1 if is_usable else -1)
-            if token.parent.startswith(APPROLE_PREFIX) and not token.renewal_ms:
+            if token.parent.startswith(LOGIN_PREFIXES) and not token.renewal_ms:
                 self._index_batch_token(token, is_usable=is_usable)
 
     def _count(self, owner: str, difference: int) -> None:

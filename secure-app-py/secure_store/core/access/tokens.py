@@ -129,7 +129,7 @@ class Adoption(msgspec.Struct, frozen=True):
 
 
 def is_static(parent: str) -> bool:
-    """Return whether `parent` is empty, a static token (`file:ops`) or an AppRole."""
+    """Return whether `parent` is empty, a static token (`file:ops`), an AppRole or a JWT role."""
     return not parent or ":" in parent
 
 

@@ -13,6 +13,10 @@ APPROLES_PREFIX = INTERNAL_PREFIX + "approles/"
 ROLE_IDS_PREFIX = INTERNAL_PREFIX + "role_ids/"
 SECRET_IDS_PREFIX = INTERNAL_PREFIX + "secret_ids/"
 
+# See api/jwt_login/entries.py.
+JWT_MOUNTS_PREFIX = INTERNAL_PREFIX + "jwt_mounts/"
+JWT_ROLES_PREFIX = INTERNAL_PREFIX + "jwt_roles/"
+
 # See node/static_roles.py.
 REMOVED_TOKENS_KEY = INTERNAL_PREFIX + "removed_tokens"
 

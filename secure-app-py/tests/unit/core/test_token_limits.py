@@ -148,7 +148,7 @@ def test_default_approle_survives_a_login_every_minute(
     assert len(tokens.by_accessor) == ttl_ms // MINUTE_MS + 1  # No token was revoked early.
 
 
-@pytest.fixture(params=["MAX_TOKENS_PER_APPROLE", "MAX_QUOTA_TOKENS"])
+@pytest.fixture(params=["MAX_TOKENS_PER_LOGIN_ROLE", "MAX_QUOTA_TOKENS"])
 def planner_for_two(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Planner:
     """Return a planner in which either an AppRole's quota or the table has room for two tokens."""
     monkeypatch.setattr(token_quotas, request.param, 2)

@@ -1,0 +1,121 @@
+"""Fetching an issuer's public keys.
+
+Requests go only to the origin that an administrator has configured. Neither a JWT's header, a
+redirect nor a discovery document can name another one (RFC 8725, section 3.10).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import Annotated, Any, TypeVar
+
+import aiohttp
+import msgspec
+from yarl import URL
+
+from secure_store.api.jwt_login import keys
+from secure_store.api.jwt_login.entries import IssuerConfig, KeySet
+from secure_store.vendor.nodekit.config.addresses import Address
+from secure_store.vendor.nodekit.peers.resolver import new_session
+
+T = TypeVar("T")
+
+FETCH_TIMEOUT_S = 5.0  # For discovery and the keys together.
+MAX_DOCUMENT_BYTES = 256 * 1024
+MAX_KEYS = 100
+DISCOVERY_PATH = "/.well-known/openid-configuration"
+
+
+class IssuerError(Exception):
+    """The issuer's keys cannot be loaded."""
+
+
+class _Discovery(msgspec.Struct, frozen=True):
+    issuer: Annotated[str, msgspec.Meta(max_length=1024)]
+    jwks_uri: Annotated[str, msgspec.Meta(max_length=1024)]
+
+
+class _Jwks(msgspec.Struct, frozen=True):
+    keys: Annotated[list[Any], msgspec.Meta(max_length=MAX_KEYS)]
+
+
+async def load_keys(config: IssuerConfig) -> KeySet:
+    """Return the configured keys, or fetch the issuer's current ones. Raise `IssuerError`."""
+    try:
+        if config.pem_keys:
+            return KeySet(tuple(map(keys.from_pem, config.pem_keys)))
+        async with asyncio.timeout(FETCH_TIMEOUT_S), _open_session(config) as session:
+            return await _fetch_keys(session, config)
+    except TimeoutError:
+        raise IssuerError(f"the issuer did not respond within {FETCH_TIMEOUT_S:g} s") from None
+    except aiohttp.ClientResponseError:  # Its message would quote whatever listens at the address.
+        raise IssuerError("the issuer's response is not valid HTTP") from None
+    except (aiohttp.ClientError, OSError, ValueError) as e:
+        raise IssuerError(" ".join(str(e).split())[:500]) from None
+
+
+def _open_session(config: IssuerConfig) -> aiohttp.ClientSession:
+    context = None
+    if config.ca_pem:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Verifies the host name too.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        try:
+            # A byte order mark or a comment outside the PEM blocks need not be ASCII.
+            context.load_verify_locations(cadata=config.ca_pem.encode("ascii", "ignore").decode())
+        except (ssl.SSLError, ValueError):
+            raise IssuerError("the CA setting must contain certificates in PEM format") from None
+    headers = {"Accept-Encoding": "identity"}  # The size limit then bounds the work too.
+    if config.bearer_token:
+        headers["Authorization"] = f"Bearer {config.bearer_token}"
+    return new_session(context, headers=headers, auto_decompress=False)
+
+
+async def _fetch_keys(session: aiohttp.ClientSession, config: IssuerConfig) -> KeySet:
+    jwks_url, issuer = config.jwks_url, ""
+    if not jwks_url:
+        discovery = await _discover(session, config.discovery_url)
+        jwks_url, issuer = discovery.jwks_uri, discovery.issuer
+    usable_keys = keys.from_jwks((await _get(session, jwks_url, _Jwks)).keys)
+    if not usable_keys:
+        raise IssuerError(f"{jwks_url!r} has no public key for {', '.join(keys.ALGORITHMS)}")
+    return KeySet(usable_keys, issuer)
+
+
+async def _discover(session: aiohttp.ClientSession, url: str) -> _Discovery:
+    """Return the issuer's OpenID Connect discovery document, if it describes that issuer."""
+    url = url.removesuffix(DISCOVERY_PATH).rstrip("/")
+    document = await _get(session, url + DISCOVERY_PATH, _Discovery)
+    if document.issuer.rstrip("/") != url or _origin(document.jwks_uri) != _origin(url):
+        raise IssuerError(
+            f"the discovery document of {url!r} names another issuer or another server. If you "
+            f"trust them, configure jwks_url={document.jwks_uri!r} and "
+            f"bound_issuer={document.issuer!r} instead"
+        )
+    return document
+
+
+def _origin(text: str) -> tuple[str, str | None, int | None]:
+    url = URL(text)
+    return url.scheme, url.host, url.port
+
+
+async def _get(session: aiohttp.ClientSession, text: str, document_type: type[T]) -> T:
+    url = URL(text)
+    if url.user or url.password:
+        raise IssuerError("the URL must not contain a user name or a password")
+    is_local = url.scheme == "http" and Address(url.host or "", 0).is_loopback
+    if not (url.host and (url.scheme == "https" or is_local)):
+        raise IssuerError(f"expected an https:// URL, or http:// on loopback, got {text!r}")
+    body = bytearray()
+    async with session.get(url, allow_redirects=False) as response:
+        if response.status != 200:
+            raise IssuerError(f"{url} responded with status {response.status} instead of 200")
+        async for chunk in response.content.iter_any():
+            body += chunk
+            if len(body) > MAX_DOCUMENT_BYTES:
+                raise IssuerError(f"{url} sent more than {MAX_DOCUMENT_BYTES} bytes")
+    try:
+        return msgspec.json.decode(body, type=document_type)
+    except (msgspec.DecodeError, RecursionError) as e:
+        raise IssuerError(f"{url} sent an unexpected document: {e}") from None

@@ -1,0 +1,235 @@
+"""Reading and changing mounts and JWT roles.
+
+The writer of a mount's configuration chooses the trusted keys, and could thereby log in with any of
+its JWT roles. That writer therefore leaves ceilings on the logins, as the writer of a JWT role
+does. See `credentials/approle_registry.py`.
+
+Writes are planned in the order of their submission. Each operation here reads and submits without
+waiting in between, so a version check cannot match an entry that was deleted and created again.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from secure_store.api.credentials import token_lifecycle
+from secure_store.api.credentials.login_methods import entry_names, read_entry, retry_on_conflict
+from secure_store.api.credentials.token_lifecycle import Ceilings
+from secure_store.api.jwt_login import issuer
+from secure_store.api.jwt_login.entries import IssuerConfig, JwtRole, Mount, MountType, RoleSettings
+from secure_store.api.keys.operations import submit_write
+from secure_store.api.pipeline import access
+from secure_store.api.pipeline.request import RequestContext
+from secure_store.api.schemas import validate_key
+from secure_store.api.service import Service
+from secure_store.core.access.policy import has_irregular_segment
+from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX
+from secure_store.core.keyspace.plan import CheckOp, DestroyOp, Op, RevokeOp, SetOp
+from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+
+T = TypeVar("T")
+
+_ROLE_NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,127}")
+_encode = msgspec.json.Encoder().encode
+
+
+# --- Reading
+
+
+def validate_role_name(name: str) -> str:
+    """Return the name of a JWT role if it is well formed, or raise a 400."""
+    if not _ROLE_NAME.fullmatch(name):
+        detail = "expected up to 128 letters, digits, '_', '.' and '-'"
+        raise ApiError(400, "Invalid field", field="name", detail=detail)
+    return name
+
+
+def config_path(path: str) -> str:
+    """Return the key on which a caller needs `admin` to manage a mount's configuration."""
+    return f"auth/{path}/config"
+
+
+def role_path(path: str, name: str) -> str:
+    """Return the key on which a caller needs `admin` to manage a JWT role."""
+    return f"auth/{path}/role/{name}"
+
+
+def mount_paths(service: Service) -> list[str]:
+    """Return the paths of all mounts."""
+    return entry_names(service, JWT_MOUNTS_PREFIX)
+
+
+def find_mount(service: Service, path: str) -> tuple[Mount, int] | None:
+    """Return a mount and the version of its key, or None."""
+    return read_entry(service, JWT_MOUNTS_PREFIX + path, Mount)
+
+
+def require_mount(service: Service, path: str, status: int = 400) -> tuple[Mount, int]:
+    """Return a mount and the version of its key, or raise an `ApiError` with this status."""
+    stored = find_mount(service, path)
+    if stored is None:
+        detail = (
+            f"nothing is enabled at auth/{path[:64]}. Kubernetes and JWT login must be enabled "
+            "first, and the only other method is AppRole, at auth/approle"
+        )
+        raise ApiError(status, "Login method not found", detail=detail)
+    return stored
+
+
+def all_mounts(service: Service) -> list[tuple[Mount, int]]:
+    """Return each mount with the version of its key."""
+    return [require_mount(service, path) for path in mount_paths(service)]
+
+
+def find_role(service: Service, mount: Mount, name: str) -> tuple[JwtRole, int] | None:
+    """Return a JWT role and the version of its key, or None."""
+    return read_entry(service, mount.roles_prefix + name, JwtRole)
+
+
+def all_roles(service: Service, mount: Mount) -> Iterator[tuple[str, JwtRole, int]]:
+    """Yield the name, the entry and the version of each of a mount's JWT roles."""
+    for name in entry_names(service, mount.roles_prefix):
+        if (stored := find_role(service, mount, name)) is not None:  # The caller may have waited.
+            yield name, *stored
+
+
+def granted_role_sets(service: Service, mount: Mount) -> set[tuple[str, ...]]:
+    """Return each set of roles that a login at this mount can get."""
+    return {role.settings.roles for _, role, _ in all_roles(service, mount)}
+
+
+def login_ceilings(mount: Mount, role: JwtRole) -> Ceilings:
+    """Return the ceilings of a token from a login."""
+    return tuple(dict.fromkeys((*mount.ceilings, *role.ceilings)))
+
+
+# --- Writing. The caller checks the permission, and receives the response headers.
+
+
+async def retry(context: RequestContext, attempt: Callable[[], Awaitable[T]]) -> T:
+    """Run `attempt` on the primary, and repeat it if an entry that it read has changed."""
+    return await retry_on_conflict(context, attempt, "login method")
+
+
+async def _write(context: RequestContext, build_ops: Callable[[], list[Op]]) -> Headers:
+    async def attempt() -> Headers:
+        ops = tuple(build_ops())
+        _, headers = await submit_write(context, ops, cache_response=False, ignore_missing=True)
+        return headers
+
+    return await retry(context, attempt)
+
+
+async def enable(
+    context: RequestContext, path: str, mount_type: MountType, description: str
+) -> Headers:
+    """Create a mount."""
+    validate_key(path, "path")
+    # Those segments would make the paths of the mount's endpoints ambiguous.
+    if has_irregular_segment(path) or {"role", "tune"} & set(path.split("/")[1:]):
+        raise ApiError(400, f"the path {path!r} has an empty, '.', 'role' or 'tune' segment")
+    mount = Mount(path, secrets.token_hex(8), mount_type, description)
+    context.detail = f"type={mount_type}"
+
+    def build_ops() -> list[Op]:
+        for other in ("approle", "token", *mount_paths(context.service)):
+            if f"{path}/".startswith(f"{other}/") or other.startswith(f"{path}/"):
+                raise ApiError(400, f"path is already in use at {other}/")
+        return [SetOp(mount.key, _encode(mount), expected=0)]
+
+    return await _write(context, build_ops)
+
+
+async def set_description(context: RequestContext, path: str, description: str | None) -> Headers:
+    """Change a mount's description, unless `description` is None."""
+
+    def build_ops() -> list[Op]:
+        mount, version = require_mount(context.service, path)
+        if description is None:
+            return []
+        return [SetOp(mount.key, _encode(replace(mount, description=description)), version)]
+
+    return await _write(context, build_ops)
+
+
+async def disable(context: RequestContext, path: str) -> Headers:
+    """Remove a mount if it exists, with its JWT roles and all tokens from their logins.
+
+    A JWT role whose creation is still undecided remains stored. It has no tokens, and no later
+    mount has the `uid` that leads to it.
+    """
+
+    def build_ops() -> list[Op]:
+        mount, version = find_mount(context.service, path) or (None, 0)
+        if mount is None:
+            return []
+        names = entry_names(context.service, mount.roles_prefix)
+        removals = [op for name in names for op in _role_removal(mount, name)]
+        return [CheckOp(mount.key, version), DestroyOp(mount.key, None), *removals]
+
+    return await _write(context, build_ops)
+
+
+async def configure(context: RequestContext, mount: Mount, config: IssuerConfig) -> Headers:
+    """Replace a mount's configuration. Raise a 400 unless the keys can be loaded now."""
+    service = context.service
+    ceilings = token_lifecycle.login_ceilings(context, context.principal.roles)
+    for roles in granted_role_sets(service, mount):
+        if service.authorizer.would_escalate(context.principal, roles):
+            raise access.forbidden_error(access.ESCALATION)
+    try:
+        key_set = await issuer.load_keys(config)
+    except issuer.IssuerError as e:
+        advice = ""
+        if mount.type == "kubernetes" and not config.pem_keys:
+            advice = ". Check kubernetes_ca_cert and token_reviewer_jwt, or set pem_keys"
+        raise ApiError(400, "Cannot load the issuer's keys", detail=f"{e}{advice}") from None
+    source = "PEM" if config.pem_keys else config.jwks_url or config.discovery_url
+    context.detail = f"keys={len(key_set.keys)} source={source[:256]}"
+
+    def build_ops() -> list[Op]:
+        current, version = require_mount(service, mount.path, 404)
+        if current.uid != mount.uid:
+            raise ApiError(409, f"auth/{mount.path} was replaced during this request")
+        updated = replace(current, config=config, key_set=key_set, ceilings=ceilings)
+        return [SetOp(mount.key, _encode(updated), version)]
+
+    return await _write(context, build_ops)
+
+
+async def put_role(
+    context: RequestContext,
+    path: str,
+    name: str,
+    update: Callable[[Mount, RoleSettings], RoleSettings],
+) -> Headers:
+    """Create or change a JWT role. `update` maps its settings, or the defaults, to the new ones."""
+
+    def build_ops() -> list[Op]:
+        mount, mount_version = require_mount(context.service, path, 404)
+        old, version = find_role(context.service, mount, name) or (None, 0)
+        settings = update(mount, old.settings if old else RoleSettings())
+        settings.validate()
+        role = JwtRole(settings, token_lifecycle.login_ceilings(context, settings.roles))
+        context.detail = f"roles={','.join(settings.roles)}"
+        key = mount.roles_prefix + name
+        return [CheckOp(mount.key, mount_version), SetOp(key, _encode(role), version)]
+
+    return await _write(context, build_ops)
+
+
+async def delete_role(context: RequestContext, path: str, name: str) -> Headers:
+    """Remove a JWT role if it exists, with all tokens from its logins."""
+    return await _write(
+        context, lambda: _role_removal(require_mount(context.service, path, 404)[0], name)
+    )
+
+
+def _role_removal(mount: Mount, name: str) -> list[Op]:
+    return [DestroyOp(mount.roles_prefix + name, None), RevokeOp(mount.principal_name(name))]

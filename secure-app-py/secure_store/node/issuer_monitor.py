@@ -1,0 +1,148 @@
+"""The schedule on which the primary fetches the keys of JWT issuers.
+
+The keys are stored in their mount's entry, so they survive a restart or a failover while the issuer
+is down. A login with a known key never waits for the issuer.
+
+A periodic fetch notices removed keys and outages. A login with an unknown key causes an additional
+fetch, because an issuer may sign with a new key as soon as it has published it. Any client can send
+such a login, so each mount has at most one fetch in flight, and those fetches are rate-limited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from dataclasses import dataclass
+
+import msgspec
+
+from secure_store.api.jwt_login import issuer, registry
+from secure_store.api.jwt_login.entries import IssuerConfig, KeySet
+from secure_store.api.service import Availability, Service
+from secure_store.core.keyspace import plan
+from secure_store.core.keyspace.changes import AuditInfo
+from secure_store.node.engine import wall_ms
+from secure_store.vendor.nodekit.system.tasks import BackgroundTasks
+
+log = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 2.0
+REFRESH_INTERVAL_S = 60.0
+RETRY_INTERVAL_S = 10.0  # Replaces `REFRESH_INTERVAL_S` after a failure.
+ON_DEMAND_INTERVAL_S = 5.0
+# `/readyz` needs no token, so only the log names the mount.
+WARNING = (
+    "The keys of a JWT issuer cannot be refreshed, so logins use the last known keys. See this "
+    "node's log."
+)
+
+
+@dataclass(slots=True)
+class _Schedule:
+    """The state of the fetches for one configuration of a mount. Times are monotonic."""
+
+    config: IssuerConfig
+    task: asyncio.Task[None] | None = None  # The latest fetch, which may have ended.
+    due_s: float = -math.inf  # The time of the next periodic fetch.
+    on_demand_s: float = -math.inf  # The earliest time at which a login may cause a fetch.
+    has_failed: bool = False  # Whether the last completed fetch failed.
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a fetch is in flight."""
+        return self.task is not None and not self.task.done()
+
+
+class IssuerMonitor:
+    """The refresher of the issuers' keys."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._schedules: dict[str, _Schedule] = {}  # By the mount's path.
+        self._tasks = BackgroundTasks(
+            lambda error: log.error("refreshing a JWT issuer's keys failed", exc_info=error)
+        )
+
+    def readiness_warnings(self) -> list[str]:
+        """Return a warning if the last fetch for any mount has failed."""
+        return [WARNING] if any(each.has_failed for each in self._schedules.values()) else []
+
+    async def run(self) -> None:
+        """Start the periodic fetches whenever this node is the primary, until canceled."""
+        routing = self._service.routing
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            is_active = routing.accepts_writes() and routing.availability() is Availability.SERVING
+            paths = registry.mount_paths(self._service) if is_active else []
+            self._schedules = {path: each for path in paths if (each := self._schedule(path))}
+            for path, schedule in self._schedules.items():
+                if time.monotonic() >= schedule.due_s and not schedule.is_fetching:
+                    schedule.task = self._tasks.spawn(self._refresh(path, schedule))
+
+    async def refresh_on_demand(self, path: str) -> bool:
+        """Refresh a mount's keys within the rate limit. Return False if the last fetch failed."""
+        if (schedule := self._schedule(path)) is None:
+            return True
+        if time.monotonic() >= schedule.on_demand_s and not schedule.is_fetching:
+            schedule.on_demand_s = time.monotonic() + ON_DEMAND_INTERVAL_S
+            schedule.task = self._tasks.spawn(self._refresh(path, schedule))
+        if schedule.task is not None:
+            # Unlike `await`, `asyncio.wait` does not cancel the fetch together with the login.
+            await asyncio.wait((schedule.task,))
+        return not schedule.has_failed
+
+    async def stop(self) -> None:
+        """Cancel the fetches in flight."""
+        await self._tasks.stop()
+
+    def _schedule(self, path: str) -> _Schedule | None:
+        """Return the schedule of a mount's current configuration, or None if it fetches no keys."""
+        mount, _ = registry.find_mount(self._service, path) or (None, 0)
+        if mount is None or mount.config is None or mount.config.pem_keys:
+            return None
+        if path not in self._schedules or self._schedules[path].config != mount.config:
+            self._schedules[path] = _Schedule(mount.config)
+        return self._schedules[path]
+
+    async def _refresh(self, path: str, schedule: _Schedule) -> None:
+        schedule.due_s = time.monotonic() + RETRY_INTERVAL_S
+        try:
+            await self._fetch_and_store(path, schedule.config)
+        except plan.OperationFailedError:  # The mount has changed during the fetch.
+            schedule.due_s = schedule.on_demand_s = -math.inf
+        except (issuer.IssuerError, plan.WriteRejectedError, plan.OutcomeUnknownError) as e:
+            if not schedule.has_failed:
+                log.warning(
+                    "cannot refresh the keys of auth/%s, so logins use the last known keys: %s",
+                    path,
+                    e,
+                    extra={"event": "issuer_unavailable"},
+                )
+            schedule.has_failed = True
+        else:
+            if schedule.has_failed:
+                log.info("the keys of auth/%s are up to date again", path)
+            schedule.has_failed = False
+            schedule.due_s = time.monotonic() + REFRESH_INTERVAL_S
+
+    async def _fetch_and_store(self, path: str, config: IssuerConfig) -> None:
+        service = self._service
+        before = registry.find_mount(service, path)
+        key_set = await issuer.load_keys(config)
+        stored = registry.find_mount(service, path)
+        if stored is None or stored[0].config != config or stored[0].key_set == key_set:
+            return
+        mount = msgspec.structs.replace(stored[0], key_set=key_set)
+        # An administrator may have stored newer keys during the fetch, so expect the older version.
+        op = plan.SetOp(mount.key, msgspec.json.encode(mount), before[1] if before else 0)
+        audit_info = self._audit_info(path, key_set)
+        await service.writes.write(plan.Write((op,), lambda _: b"", audit_info=audit_info))
+
+    def _audit_info(self, path: str, key_set: KeySet) -> AuditInfo:
+        node_id = self._service.node_id
+        key = self._service.audit_access.audit_key(registry.config_path(path))
+        detail = f"key_ids={[each.key_id for each in key_set.keys]}"[:256]
+        who = f"node:{node_id}"
+        return AuditInfo(node_id, "issuer_keys", "", key, "", wall_ms(), who, "", "", detail)
