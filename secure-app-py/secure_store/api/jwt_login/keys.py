@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
 
 import jwt
 import msgspec
@@ -36,6 +36,7 @@ class PublicKey(msgspec.Struct, frozen=True, order=True):
 class _JwkUsage(msgspec.Struct, frozen=True):
     """The members of a JSON Web Key that state what it is for (RFC 7517, section 4)."""
 
+    kty: Literal["RSA", "EC", "OKP"]
     kid: str = ""
     alg: str = ""
     use: str = "sig"
@@ -51,7 +52,7 @@ def from_pem(text: str) -> PublicKey:
             key = serialization.load_pem_public_key(text.encode())
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         raise ValueError("expected a public key or a certificate in PEM format") from None
-    return _to_public_key(key, _JwkUsage())
+    return _to_public_key(key)
 
 
 def from_jwks(members: Iterable[Any]) -> tuple[PublicKey, ...]:
@@ -63,16 +64,13 @@ def from_jwks(members: Iterable[Any]) -> tuple[PublicKey, ...]:
             usage = msgspec.convert(member, _JwkUsage)
             # `d` is the private key. If that is published, anyone can sign with it.
             if usage.use == "sig" and "verify" in usage.key_ops and "d" not in member:
-                public_members = {
-                    name: member[name]
-                    for name in ("kty", "crv", "n", "e", "x", "y")
-                    if name in member
-                }
-                keys.add(_to_public_key(jwt.PyJWK(public_members).key, usage))
+                # PyJWT would choose its parser by `alg`, which `_to_public_key` has yet to check.
+                key = jwt.PyJWK({**member, "alg": None}).key
+                keys.add(_to_public_key(key, usage.kid, usage.alg))
     return tuple(sorted(keys))
 
 
-def _to_public_key(key: object, usage: _JwkUsage) -> PublicKey:
+def _to_public_key(key: object, key_id: str = "", algorithm: str = "") -> PublicKey:
     algorithms: tuple[str, ...]
     if isinstance(key, rsa.RSAPublicKey) and MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS:
         algorithms = _RSA_ALGORITHMS
@@ -85,9 +83,9 @@ def _to_public_key(key: object, usage: _JwkUsage) -> PublicKey:
             f"expected RSA with {MIN_RSA_BITS} to {MAX_RSA_BITS} bits, P-256, P-384, P-521 or "
             "Ed25519"
         )
-    if usage.alg not in ("", *algorithms):
+    if algorithm not in ("", *algorithms):
         raise ValueError("the key is meant for another algorithm")
     pem = key.public_bytes(
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     )
-    return PublicKey(usage.kid, (usage.alg,) if usage.alg else algorithms, pem.decode())
+    return PublicKey(key_id, (algorithm,) if algorithm else algorithms, pem.decode())
