@@ -116,7 +116,7 @@ nav:
           - Python: secure-app-py/docs/python.md
           - Command: secure-app-py/docs/command.md
           - Tokens and login: secure-app-py/docs/tokens.md
-          - secure-app-py/docs/jwt.md
+          - CI jobs and pods: secure-app-py/docs/jwt.md
           - Policies: secure-app-py/docs/policies.md
           - HTTP: secure-app-py/docs/http.md
           - Coming from Vault: secure-app-py/docs/coming-from-vault.md
