@@ -5,18 +5,17 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
+from secure_store.client._jwt_file import read_jwt
 from secure_store.client.models import NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
 from secure_store.vendor.nodekit.client.arguments import Duration, to_milliseconds
 from secure_store.vendor.nodekit.client.redaction import Redacted
-from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.formats.json_codec import to_json
 
 
@@ -98,13 +97,13 @@ class CredentialMethods(ABC):
             Unauthenticated: The JWT was rejected. The message states why.
             Refused: The mount or the role does not exist.
             OSError: The file cannot be read.
-            ValueError: The file does not contain text.
+            ValueError: `jwt_file` is a JWT, or names a file that does not contain text.
             TypeError: Both or neither of `jwt_file` and `jwt` were given.
         """
         if (jwt_file is None) == (jwt is None):
             raise TypeError("pass either jwt_file or jwt")
         if jwt_file is not None:
-            jwt = _read_jwt(jwt_file)
+            jwt = read_jwt(jwt_file)
         return await self._log_in(jwt=jwt, role=role, mount=mount)
 
     async def _log_in(self, **credentials: str | None) -> NewToken:
@@ -330,10 +329,6 @@ def to_new_token(response: NodeResponse) -> NewToken:
     fields = response.body
     undefined_roles = tuple(fields.get("undefined_roles", ()))
     return NewToken(fields["token"], fields["accessor"], fields.get("expires_ms"), undefined_roles)
-
-
-def _read_jwt(file: str | os.PathLike[str]) -> str:
-    return encoding.read_stripped(Path(file).expanduser())
 
 
 def _approle_path(name: str) -> str:

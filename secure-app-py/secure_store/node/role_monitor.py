@@ -123,7 +123,7 @@ class RoleMonitor:
             await asyncio.sleep(0)
         for mount, _ in jwt_registry.all_mounts(service):
             for name, role, _ in jwt_registry.all_roles(service, mount):
-                ceilings = jwt_registry.login_ceilings(mount, role)
+                ceilings = jwt_registry.combined_ceilings(mount, role)
                 login = inherited_principal(role.settings.roles, ceilings)
                 yield mount.principal_name(name), chain(*service.authorizer.role_sets(login))
                 await asyncio.sleep(0)

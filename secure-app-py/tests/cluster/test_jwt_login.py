@@ -124,6 +124,7 @@ def test_pod_needs_its_namespace_and_its_service_account(store):
         ("role/ci", {"token_bound_cidrs": "10.0.0.0/8"}, "token_bound_cidrs"),
         ("role/ci", {"bound_cidrs": ["10.0.0.0/8"]}, "bound_cidrs"),
         ("role/ci", {"groups_claim": "groups"}, "groups_claim"),
+        ("role/ci", {"bound_claims": {"ref": ["a"] * 501}}, "at most 500"),
         ("role/ci", {"max_age": 60}, "max_age"),
         ("role/ci", {"role_type": "oidc"}, "browser"),
         ("role/ci", {"claim_mappings": {"ref": "role"}}, "claim_mappings"),
@@ -222,6 +223,8 @@ def test_blocking_client_reads_the_file_at_each_login(store, mount, tmp_path):
         client.set("app/db", "x")
     with pytest.raises(Refused, match="no role of that name"):
         client.login_jwt("cj", jwt_file=file, mount=mount)
+    with pytest.raises(ValueError, match="name of a file"):
+        client.login_jwt("ci", jwt_file=signer().sign())
     with pytest.raises(TypeError):
         client.login_jwt("ci")
 

@@ -1,4 +1,4 @@
-"""What AppRoles and JWT roles have in common: token settings, and storage under internal keys."""
+"""The token settings and the storage helpers that AppRoles and JWT roles share."""
 
 from __future__ import annotations
 

@@ -13,12 +13,15 @@ import msgspec
 from secure_store.api.credentials.login_methods import TokenSettings
 from secure_store.api.credentials.token_lifecycle import Ceilings
 from secure_store.api.jwt_login.keys import PublicKey
-from secure_store.core.access.claims import BoundClaims
+from secure_store.core.access.claims import BoundClaims, as_list
 from secure_store.core.access.token_quotas import JWT_PREFIX
 from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX, JWT_ROLES_PREFIX
 from secure_store.vendor.nodekit.client.redaction import Redacted
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 MountType = Literal["jwt", "kubernetes"]
+
+MAX_BOUND_VALUES = 500  # Per JWT role. A login compares each with every item of its claim.
 
 
 class IssuerConfig(Redacted, msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +90,12 @@ class RoleSettings(TokenSettings, frozen=True, kw_only=True):
     token_explicit_max_ttl_ms: int = 0  # Unlike `token_max_ttl_ms`, this limits periodic tokens.
     # Fields that have no effect. They are read back, so that tools see no drift.
     inert_fields: dict[str, object] = msgspec.field(default_factory=dict)
+
+    def validate(self) -> None:
+        """Raise a 400 if the token settings are invalid, or too many values are bound."""
+        super().validate()
+        if sum(len(as_list(bound)) for bound in self.bound_claims.values()) > MAX_BOUND_VALUES:
+            raise ApiError(400, f"a role can bind at most {MAX_BOUND_VALUES} values")
 
     def max_lifetime_ms(self) -> int | None:
         """Return a token's longest lifetime including renewals, or None if there is no limit."""

@@ -49,7 +49,7 @@ async def load_keys(config: IssuerConfig) -> KeySet:
             return await _fetch_keys(session, config)
     except TimeoutError:
         raise IssuerError(f"the issuer did not respond within {FETCH_TIMEOUT_S:g} s") from None
-    except aiohttp.ClientResponseError:  # Its message would quote whatever listens at the address.
+    except aiohttp.ClientResponseError:  # Its message would include the response's bytes.
         raise IssuerError("the issuer's response is not valid HTTP") from None
     except (aiohttp.ClientError, OSError, ValueError) as e:
         raise IssuerError(" ".join(str(e).split())[:500]) from None
@@ -65,7 +65,7 @@ def _open_session(config: IssuerConfig) -> aiohttp.ClientSession:
             context.load_verify_locations(cadata=config.ca_pem.encode("ascii", "ignore").decode())
         except (ssl.SSLError, ValueError):
             raise IssuerError("the CA setting must contain certificates in PEM format") from None
-    headers = {"Accept-Encoding": "identity"}  # The size limit then bounds the work too.
+    headers = {"Accept-Encoding": "identity"}  # Decompression would bypass the size limit.
     if config.bearer_token:
         headers["Authorization"] = f"Bearer {config.bearer_token}"
     return new_session(context, headers=headers, auto_decompress=False)

@@ -61,7 +61,7 @@ async def _attempt(context: RequestContext, path: str, role_name: str, jwt: str)
     if not (role_name := role_name or config.default_role):
         raise ApiError(400, "Missing field", field="role", detail="the mount has no default_role")
     signed = verifier.check_signature(jwt, mount.key_set, config.algorithms)
-    context.detail = subject = f"subject={_to_label(signed.subject)}"
+    context.detail = subject_field = f"subject={_to_label(signed.subject)}"
     role, role_version = registry.find_role(context.service, mount, role_name) or (None, 0)
     if role is None:
         raise ApiError(400, "JWT role not found", detail=f"auth/{path} has no role of that name")
@@ -70,12 +70,12 @@ async def _attempt(context: RequestContext, path: str, role_name: str, jwt: str)
     claims = verifier.check_claims(signed, issuer, role.settings)
     spec = _token_spec(mount, role_name, role.settings, claims)
     owner = mount.principal_name(role_name)
-    context.principal = Principal(owner, spec.roles, token_name=subject)
+    context.principal = Principal(owner, spec.roles, token_name=subject_field)
     return await token_lifecycle.issue(
         context,
         spec,
         parent=owner,
-        ceilings=registry.login_ceilings(mount, role),
+        ceilings=registry.combined_ceilings(mount, role),
         quota_owner=owner,
         # These fail if the keys or the role change before the token is stored.
         other_ops=(

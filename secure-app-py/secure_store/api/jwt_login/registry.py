@@ -1,8 +1,8 @@
 """Reading and changing mounts and JWT roles.
 
 The writer of a mount's configuration chooses the trusted keys, and could thereby log in with any of
-its JWT roles. That writer therefore leaves ceilings on the logins, as the writer of a JWT role
-does. See `credentials/approle_registry.py`.
+its JWT roles. A login's token is therefore limited to the permissions of that writer, and to those
+of the JWT role's writer. `credentials/approle_registry.py` describes these *ceilings*.
 
 Writes are planned in the order of their submission. Each operation here reads and submits without
 waiting in between, so a version check cannot match an entry that was deleted and created again.
@@ -104,7 +104,7 @@ def granted_role_sets(service: Service, mount: Mount) -> set[tuple[str, ...]]:
     return {role.settings.roles for _, role, _ in all_roles(service, mount)}
 
 
-def login_ceilings(mount: Mount, role: JwtRole) -> Ceilings:
+def combined_ceilings(mount: Mount, role: JwtRole) -> Ceilings:
     """Return the ceilings of a token from a login."""
     return tuple(dict.fromkeys((*mount.ceilings, *role.ceilings)))
 
@@ -161,8 +161,8 @@ async def set_description(context: RequestContext, path: str, description: str |
 async def disable(context: RequestContext, path: str) -> Headers:
     """Remove a mount if it exists, with its JWT roles and all tokens from their logins.
 
-    A JWT role whose creation is still undecided remains stored. It has no tokens, and no later
-    mount has the `uid` that leads to it.
+    This misses a JWT role whose creation has not been committed yet. That role never gets a token,
+    because its internal key contains the `uid` of the removed mount.
     """
 
     def build_ops() -> list[Op]:
@@ -191,7 +191,7 @@ async def configure(context: RequestContext, mount: Mount, config: IssuerConfig)
             advice = ". Check kubernetes_ca_cert and token_reviewer_jwt, or set pem_keys"
         raise ApiError(400, "Cannot load the issuer's keys", detail=f"{e}{advice}") from None
     source = "PEM" if config.pem_keys else config.jwks_url or config.discovery_url
-    context.detail = f"keys={len(key_set.keys)} source={source[:256]}"
+    context.detail = f"keys={len(key_set.keys)} source={source.partition('?')[0][:256]}"
 
     def build_ops() -> list[Op]:
         current, version = require_mount(service, mount.path, 404)

@@ -37,7 +37,7 @@ class JwtRejectedError(Exception):
 
 
 class UnknownKeyError(JwtRejectedError):
-    """No known key verifies the signature. The issuer may have rotated its keys."""
+    """The signature is invalid, or the issuer has signed with a key that is not known yet."""
 
 
 class _StandardClaims(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
     try:
         for key in _candidate_keys(jwt.get_unverified_header(text), key_set, algorithms):
             with suppress(jwt.InvalidSignatureError):  # Try the next key.
-                payload = jwt.PyJWS(key.algorithms).decode(text, key.pem, key.algorithms)
+                payload = jwt.PyJWS(key.algorithms).decode(text, key.pem, key.algorithms).decode()
                 return SignedJwt(text, key, msgspec.json.decode(payload, type=_StandardClaims).sub)
     except (jwt.PyJWTError, msgspec.DecodeError, UnicodeError, RecursionError):
         raise JwtRejectedError("the JWT is malformed") from None

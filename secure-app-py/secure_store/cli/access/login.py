@@ -14,6 +14,7 @@ from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE, expand_p
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, connection_options
 from secure_store.client import NewSecretId, NewToken, SecureClient
+from secure_store.client._jwt_file import contains_jwt
 from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
 
@@ -81,9 +82,6 @@ def login_command(
 
 
 def _prepare_jwt_login(file: str, role: str | None, mount: str, out: str | None) -> _Login:
-    # An error about a missing file would print the JWT to the job's log.
-    if file.startswith("eyJ") and file.count(".") == 2:
-        raise ConfigError("--jwt_file takes the name of a file, and not the JWT itself")
     jwt = _read_credential("--jwt_file", file, "JWT", out)
     if not jwt:
         raise ConfigError(f"--jwt_file: {file} contains no JWT")
@@ -112,6 +110,8 @@ def _prepare_approle_login(role_id: str | None, file: str | None, out: str | Non
 
 def _read_credential(option: str, file: str, description: str, out: str | None) -> str:
     """Return the text of a file that `--out` must not replace, or raise `ConfigError`."""
+    if contains_jwt(file):
+        raise ConfigError(f"{option} takes the name of a file, and not a JWT")
     if out and expand_path(out).resolve() == expand_path(file).resolve():
         raise ConfigError(f"--out: {out} contains the {description} and will not be overwritten")
     try:

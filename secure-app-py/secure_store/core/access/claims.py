@@ -36,11 +36,8 @@ def find_mismatch(
 ) -> str | None:
     """Return the name of a claim that is missing or has none of its bound values, or None."""
     for name, bound in bound_claims.items():
-        if not any(
-            _matches(value, bound_value, uses_globs=uses_globs)
-            for value in as_list(find_claim(claims, name))
-            for bound_value in as_list(bound)
-        ):
+        values = as_list(find_claim(claims, name))
+        if not any(_matches_any(each, values, uses_globs=uses_globs) for each in as_list(bound)):
             return name
     return None
 
@@ -59,8 +56,9 @@ def as_list(value: object) -> list[object]:
     return value if isinstance(value, list) else [value]
 
 
-def _matches(value: object, bound_value: object, *, uses_globs: bool) -> bool:
-    if uses_globs and isinstance(value, str) and isinstance(bound_value, str):
-        # `*` is the only wildcard. A GitHub actor such as `renovate[bot]` must match itself.
-        return fnmatchcase(value, re.sub(r"[?\[]", r"[\g<0>]", bound_value))
-    return type(value) is type(bound_value) and value == bound_value  # In Python, `True == 1`.
+def _matches_any(bound: object, values: list[object], *, uses_globs: bool) -> bool:
+    if uses_globs and isinstance(bound, str) and "*" in bound:
+        # `*` is the only wildcard. The brackets of a GitHub actor such as `*[bot]` are literal.
+        pattern = re.sub(r"[?\[]", r"[\g<0>]", bound)
+        return any(fnmatchcase(value, pattern) for value in values if isinstance(value, str))
+    return any(value == bound and type(value) is type(bound) for value in values)  # `True == 1`.

@@ -104,6 +104,12 @@ def test_jwt_that_fails_one_check_is_rejected(change, reason):
         verify(signer().sign(**claims | change), **bindings)
 
 
+def test_claims_must_be_valid_utf8():
+    payload = b'{"groups": ["\xed\xa0\x80"]}'
+    with pytest.raises(JwtRejectedError, match="malformed"):
+        verify(jwt.PyJWS().encode(payload, signer().private_key, "ES256"))
+
+
 def test_leeway_tolerates_clock_skew():
     now_s = int(time.time())
     assert verify(signer().sign(nbf=now_s + 60))

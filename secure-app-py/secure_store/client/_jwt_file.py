@@ -1,0 +1,21 @@
+"""Reading the file that contains a JWT."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from secure_store.vendor.nodekit.formats import encoding
+
+
+def contains_jwt(file_name: str) -> bool:
+    """Return whether a JWT was passed as a file's name, which an error must then not quote."""
+    return re.search(r"eyJ[\w-]+\.eyJ", file_name) is not None
+
+
+def read_jwt(file: str | os.PathLike[str]) -> str:
+    """Return the JWT in a file, or raise `OSError` or `ValueError`."""
+    if contains_jwt(os.fspath(file)):
+        raise ValueError("jwt_file takes the name of a file: pass the JWT itself as jwt")
+    return encoding.read_stripped(Path(file).expanduser())
