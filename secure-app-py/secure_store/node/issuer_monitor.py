@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import msgspec
 
 from secure_store.api.jwt_login import issuer, registry
-from secure_store.api.jwt_login.entries import IssuerConfig, KeySet
+from secure_store.api.jwt_login.entries import IssuerConfig, KeySet, Mount
 from secure_store.api.service import Availability, Service
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import AuditInfo
@@ -37,6 +37,10 @@ WARNING = (
     "The keys of a JWT issuer cannot be refreshed, so logins use the last known keys. See this "
     "node's log."
 )
+
+
+class _MountChangedError(Exception):
+    """The mount has changed during a fetch, so it may have newer keys than the fetched ones."""
 
 
 @dataclass(slots=True)
@@ -82,20 +86,36 @@ class IssuerMonitor:
                     schedule.task = self._tasks.spawn(self._refresh(path, schedule))
 
     async def refresh_on_demand(self, path: str) -> bool:
-        """Refresh a mount's keys within the rate limit. Return False if the last fetch failed."""
-        if (schedule := self._schedule(path)) is None:
-            return True
-        if time.monotonic() >= schedule.on_demand_s and not schedule.is_fetching:
-            schedule.on_demand_s = time.monotonic() + ON_DEMAND_INTERVAL_S
-            schedule.task = self._tasks.spawn(self._refresh(path, schedule))
-        if schedule.task is not None:
-            # Unlike `await`, `asyncio.wait` does not cancel the fetch together with the login.
-            await asyncio.wait((schedule.task,))
-        return not schedule.has_failed
+        """Refresh a mount's keys within the rate limit. Return False if the last fetch failed.
+
+        A fetch that is already in flight may have started before the issuer published the login's
+        key, and a change of the mount discards a fetch. A second one may therefore follow.
+        """
+        known_keys = self._stored_keys(path)
+        for _ in range(2):
+            if (schedule := self._schedule(path)) is None:
+                break
+            if not schedule.is_fetching:
+                if time.monotonic() < schedule.on_demand_s:
+                    return not schedule.has_failed
+                schedule.on_demand_s = time.monotonic() + ON_DEMAND_INTERVAL_S
+                schedule.task = self._tasks.spawn(self._refresh(path, schedule))
+            if schedule.task is not None:
+                # Unlike `await`, `asyncio.wait` does not cancel the fetch together with the login.
+                await asyncio.wait((schedule.task,))
+            if self._stored_keys(path) != known_keys:
+                break
+            if schedule.has_failed:
+                return False
+        return True
 
     async def stop(self) -> None:
         """Cancel the fetches in flight."""
         await self._tasks.stop()
+
+    def _stored_keys(self, path: str) -> KeySet | None:
+        stored = registry.find_mount(self._service, path)
+        return stored[0].key_set if stored else None
 
     def _schedule(self, path: str) -> _Schedule | None:
         """Return the schedule of a mount's current configuration, or None if it fetches no keys."""
@@ -107,10 +127,11 @@ class IssuerMonitor:
         return self._schedules[path]
 
     async def _refresh(self, path: str, schedule: _Schedule) -> None:
-        schedule.due_s = time.monotonic() + RETRY_INTERVAL_S
+        started_s = time.monotonic()
+        schedule.due_s = started_s + RETRY_INTERVAL_S
         try:
             await self._fetch_and_store(path, schedule.config)
-        except plan.OperationFailedError:  # The mount has changed during the fetch.
+        except (_MountChangedError, plan.OperationFailedError):
             schedule.due_s = schedule.on_demand_s = -math.inf
         except (issuer.IssuerError, plan.WriteRejectedError, plan.OutcomeUnknownError) as e:
             if not schedule.has_failed:
@@ -125,20 +146,31 @@ class IssuerMonitor:
             if schedule.has_failed:
                 log.info("the keys of auth/%s are up to date again", path)
             schedule.has_failed = False
-            schedule.due_s = time.monotonic() + REFRESH_INTERVAL_S
+            schedule.due_s = started_s + REFRESH_INTERVAL_S
 
     async def _fetch_and_store(self, path: str, config: IssuerConfig) -> None:
         service = self._service
-        before = registry.find_mount(service, path)
-        key_set = await issuer.load_keys(config)
         stored = registry.find_mount(service, path)
-        if stored is None or stored[0].config != config or stored[0].key_set == key_set:
+        if stored is None or stored[0].config != config:
+            raise _MountChangedError
+        try:
+            key_set = await issuer.load_keys(config)
+        except issuer.IssuerError:
+            self._require_unchanged(*stored)
+            raise
+        self._require_unchanged(*stored)
+        mount, version = stored
+        if mount.key_set == key_set:
             return
-        mount = msgspec.structs.replace(stored[0], key_set=key_set)
-        # An administrator may have stored newer keys during the fetch, so expect the older version.
-        op = plan.SetOp(mount.key, msgspec.json.encode(mount), before[1] if before else 0)
+        mount = msgspec.structs.replace(mount, key_set=key_set)
+        op = plan.SetOp(mount.key, msgspec.json.encode(mount), version)
         audit_info = self._audit_info(path, key_set)
         await service.writes.write(plan.Write((op,), lambda _: b"", audit_info=audit_info))
+
+    def _require_unchanged(self, mount: Mount, version: int) -> None:
+        # The version alone is not enough, because a new mount at this path counts from 1 again.
+        if registry.find_mount(self._service, mount.path) != (mount, version):
+            raise _MountChangedError
 
     def _audit_info(self, path: str, key_set: KeySet) -> AuditInfo:
         node_id = self._service.node_id

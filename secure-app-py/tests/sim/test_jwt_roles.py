@@ -1,0 +1,68 @@
+"""Tests of the warnings about JWT roles, against real nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from secure_store.core.access import token_quotas
+from store_support.jwt_issuer import ROLE
+from store_support.simulated_issuer import configure, enable_mount, log_in
+from store_support.simulated_pair import simulated
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+JWT_ROLE = "/v1/auth/jwt/role/ci"
+
+
+@simulated()
+async def test_node_warns_before_the_quota_and_names_a_remedy_that_works(pair, monkeypatch):
+    async def has_warning():
+        warnings = str((await pair.get(pair.a, "/readyz")).json.get("warnings"))
+        assert "jwt/ci" not in warnings
+        return "tokens" in warnings
+
+    monkeypatch.setattr(token_quotas, "MAX_TOKENS_PER_LOGIN_ROLE", 5)
+    for mount in ("jwt", "other"):
+        await enable_mount(pair, mount)
+    for count in range(1, 6):
+        token = (await log_in(pair)).json["token"]
+        assert await has_warning() is (count >= 4)
+    remedy = "token revoke jwt:jwt/ci"
+    await pair.until(lambda: pair.a.has_logged(remedy))
+    child = await pair.request(pair.a, "POST", "/tokens/self/children", {}, token=token)
+    for reply in (child, await log_in(pair)):
+        assert (reply.status, remedy in str(reply.json)) == (507, True)
+    assert (await log_in(pair, mount="other")).status == 200
+    async with pair.client() as store:
+        await store.revoke_token("jwt:jwt/ci")
+    assert ((await log_in(pair)).status, await has_warning()) == (200, False)
+
+
+@pytest.mark.parametrize("use", ["granted", "role's writer", "configuration's writer"])
+@simulated()
+async def test_node_names_a_jwt_role_that_depends_on_an_undefined_role(pair, use):
+    await enable_mount(pair)
+    rules = [{"pattern": "*", "verbs": ["admin", "read", "list"]}]
+    await pair.request(pair.a, "PUT", "/policies/team", {"rules": rules})
+    token = (await pair.request(pair.a, "POST", "/tokens", {"roles": ["team"]})).json["token"]
+    if use == "granted":
+        await pair.request(pair.a, "POST", JWT_ROLE, {"token_policies": "team"})
+    elif use == "role's writer":
+        await pair.request(pair.a, "POST", JWT_ROLE, ROLE, token=token)
+    else:
+        await configure(pair, token=token)
+    await pair.request(pair.a, "DELETE", "/tokens/self", token=token)
+    await asyncio.sleep(1)
+    assert not pair.a.has_logged("does not exist")
+    assert (await pair.request(pair.a, "DELETE", "/policies/team")).status == 200
+    await pair.until(lambda: pair.a.has_logged("jwt:jwt/ci depends on it"), 0.6)
+    assert pair.a.has_logged("the role 'team' does not exist")
+
+
+@simulated()
+async def test_misspelled_role_causes_a_warning_in_the_response(pair):
+    await enable_mount(pair)
+    reply = await pair.request(pair.a, "POST", JWT_ROLE, {"token_policies": "usre"})
+    assert "usre" in reply.json["warnings"][0]
