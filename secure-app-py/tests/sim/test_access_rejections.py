@@ -7,6 +7,7 @@ import base64
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import product
 from typing import Any
 
 import pytest
@@ -21,6 +22,8 @@ from secure_store.transport.witness_link import WITNESS_PATH
 from secure_store.vault.fields import MAX_TOKEN_METADATA_BYTES
 from secure_store.vault.routes import ROUTES as VAULT_ROUTES
 from secure_store.vendor.nodekit.peers.connections import UPGRADE
+from store_support.jwt_issuer import ROLE, signer
+from store_support.simulated_issuer import enable_mount, log_in
 from store_support.simulated_pair import ADMIN_TOKEN, Reply, SimulatedPair, simulated
 
 pytestmark = pytest.mark.sim
@@ -29,6 +32,9 @@ HOUR_MS = 3_600_000
 VAULT_TOKEN = "/v1/auth/token"
 VAULT_ROLE = "/v1/auth/approle/role/ci"
 VAULT_LOGIN = "/v1/auth/approle/login"
+JWT_MOUNT = "/v1/sys/auth/jwt"
+JWT_CONFIG = "/v1/auth/jwt/config"
+JWT_ROLE = "/v1/auth/jwt/role/ci"
 STATE_PATHS = (
     "/tokens",
     "/policies",
@@ -38,6 +44,10 @@ STATE_PATHS = (
     "/list",
     "/history?key=db",
     "/v1/sys/mounts",
+    "/v1/sys/auth",
+    "/v1/auth/jwt/role",
+    JWT_CONFIG,
+    JWT_ROLE,
 )
 
 
@@ -92,6 +102,8 @@ async def test_token_without_permissions_gets_the_same_denial_everywhere(
     secret_id = {"secret_id": (await create_approle(pair))["secret_id"]}
     other = await create_token(pair, "user", ttl_ms=HOUR_MS, renewable=True)
     token = (await create_token(pair, "undefined"))["token"]
+    await enable_mount(pair)
+    assert (await log_in(pair)).status == 200
     token_actions = "lookup", "renew", "revoke"
     requests = [
         ("GET", "/audit?node=b", None),
@@ -117,6 +129,13 @@ async def test_token_without_permissions_gets_the_same_denial_everywhere(
         ("POST", f"{VAULT_ROLE}/secret-id/destroy", secret_id),
         ("POST", "/v1/sys/auth/approle", {"type": "approle"}),
         ("DELETE", "/v1/sys/auth/approle", None),
+        ("POST", "/v1/sys/auth/new", {"type": "jwt"}),
+        ("POST", f"{JWT_MOUNT}/tune", {"description": "new"}),
+        ("POST", "/v1/sys/mounts/auth/jwt/tune", {"description": "new"}),
+        ("DELETE", JWT_MOUNT, None),
+        ("DELETE", "/tokens", {"accessor": "jwt:jwt/ci"}),
+        *product(("GET", "POST"), (JWT_CONFIG, "/v1/auth/missing/config"), [None]),
+        *product(("GET", "POST", "DELETE"), (JWT_ROLE, "/v1/auth/missing/role/ci"), [None]),
         ("POST", "/v1/sys/mounts/team", {"type": "kv-v2"}),
         ("DELETE", "/v1/sys/mounts/team", None),
         ("POST", "/v1/secret/config", {}),
@@ -135,7 +154,7 @@ async def test_token_without_permissions_gets_the_same_denial_everywhere(
             reply = await pair.request(pair.a, method, path, body, token=token)
             denial = vault_denial if path.startswith("/v1/") else native_denial
             assert (reply.status, reply.json) == (403, denial.json), (method, path)
-    for path in ("/approles", "/v1/auth/approle/role"):
+    for path in ("/approles", "/v1/auth/approle/role", "/v1/auth/jwt/role"):
         assert "'ci'" in str((await pair.get(pair.a, path)).json)
         assert "'ci'" not in str((await pair.request(pair.a, "GET", path, token=token)).json)
     paths = ["secret/data/db", "secret/metadata/", "sys/mounts", "missing"]
@@ -224,6 +243,30 @@ async def test_static_token_cannot_adopt_a_token_with_more_permissions(pair: Sim
         assert (await post(pair, "/tokens/adopt", body, "ana")).status == 403
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("path", [JWT_CONFIG, JWT_ROLE])
+@simulated()
+async def test_writing_or_adopting_a_jwt_entry_needs_its_key_and_its_permissions(
+    pair: SimulatedPair, path: str
+) -> None:
+    async def write_and_adopt(*rules: object) -> list[int]:
+        await pair.request(pair.a, "PUT", "/policies/heir", {"rules": [tokens_rule, *rules]})
+        adoption = await post(pair, "/tokens/adopt", {"accessor": "file:lead"}, "ana")
+        return [(await post(pair, path, body, "ana")).status, adoption.status]
+
+    pair.write_tokens(pair.a, {"lead": "admin", "ana": "heir"})
+    pair.a.send_sighup()
+    await enable_mount(pair)
+    body = ROLE if path == JWT_ROLE else {"jwt_validation_pubkeys": signer().pem}
+    assert (await post(pair, path, body, "lead")).status == 204
+    tokens_rule = {"pattern": "tokens", "verbs": ["admin"]}
+    entry_rule = {"pattern": path.removeprefix("/v1/"), "verbs": ["admin"]}
+    user_rule = {"pattern": "*", "verbs": ["read", "list"]}
+    assert await write_and_adopt(user_rule) == [403, 403]
+    assert await write_and_adopt(entry_rule) == [400, 403]
+    assert await write_and_adopt(entry_rule, user_rule) == [204, 200]
+
+
 @simulated(is_started=False)
 async def test_expired_revoked_or_fixed_token_cannot_be_renewed(pair: SimulatedPair) -> None:
     clocks = pair.freeze_cluster_time()
@@ -281,6 +324,42 @@ async def test_login_fails_behind_the_removal_of_its_credentials(pair: Simulated
         pair.loop.net.heal()
         assert ((await removal).status, (await login).status) == (204, 401), path
     assert (await pair.get(pair.a, "/tokens")).json["tokens"] == []
+
+
+@pytest.mark.parametrize("path", [JWT_ROLE, JWT_MOUNT])
+@simulated()
+async def test_no_jwt_login_survives_a_concurrent_deletion(pair: SimulatedPair, path: str) -> None:
+    await enable_mount(pair)
+    pair.partition(pair.a, pair.b)
+    requests = []
+    for request in (log_in(pair), pair.request(pair.a, "DELETE", path), log_in(pair)):
+        requests.append(asyncio.create_task(request))
+        await asyncio.sleep(0.02)
+    assert not any(request.done() for request in requests)
+    pair.loop.net.heal()
+    assert [reply.status for reply in await asyncio.gather(*requests)] == [200, 204, 400]
+    for node in pair.nodes:
+        assert (await pair.get(node, "/tokens")).json["tokens"] == []
+
+
+@simulated()
+async def test_jwt_login_fails_behind_a_change_that_excludes_it(pair: SimulatedPair) -> None:
+    for mount, endpoint, body in (
+        ("first", "config", {"jwt_validation_pubkeys": signer("second").pem}),
+        ("second", "role/ci", {"bound_subject": "other"}),
+    ):
+        await enable_mount(pair, mount)
+        pair.partition(pair.a, pair.b)
+        requests = []
+        for request in (
+            post(pair, f"/v1/auth/{mount}/{endpoint}", body),
+            log_in(pair, mount=mount),
+        ):
+            requests.append(asyncio.create_task(request))
+            await asyncio.sleep(0.02)
+        assert not requests[0].done()
+        pair.loop.net.heal()
+        assert [reply.status for reply in await asyncio.gather(*requests)] == [204, 401], endpoint
 
 
 @simulated()

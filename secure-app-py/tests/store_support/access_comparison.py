@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
@@ -42,6 +43,8 @@ WATCHED_KEYS = ("a/x", "a/y", "b/x", "b")
 MINUTE_MS = 60_000
 LOGIN_TTL_MS = 90 * MINUTE_MS
 MAX_WATCHES = 6
+
+Step = Callable[[], Awaitable[None]]
 
 
 def _distinguishable_keys() -> list[str]:
@@ -86,6 +89,9 @@ class Watch:
 class Comparison:
     """One run. Each step checks its own outcome, and then some tokens and all open watches."""
 
+    patterns: tuple[str, ...] = PATTERNS
+    keys = tuple(_distinguishable_keys())
+
     def __init__(self, pair: SimulatedPair, seed: int) -> None:
         self.pair, self.random = pair, Random(seed)
         self.primary = 0  # An index into `pair.nodes`, like every `node` in this module.
@@ -100,16 +106,16 @@ class Comparison:
             )
             for _ in NODES
         ]
-        self.model = Model(_distinguishable_keys(), self.files[0])
+        self.model = Model(list(self.keys), self.files[0])
         self.secrets: dict[Caller, str] = {token: token.secret for token in statics}
         self.accessors: dict[Token, str] = {}
         self.credentials: dict[SecretId, dict[str, str]] = {}
         self.watches: list[Watch] = []
         self.values = ValueComparison(pair, self.model, self.random)
 
-    async def run(self, step_count: int) -> None:
-        """Run the steps. The output lists them, and pytest shows it after a failure."""
-        weights = {
+    def step_weights(self) -> dict[Step, int]:
+        """Return the relative frequency of each step."""
+        return {
             self.create_token: 16,
             self.revoke_token: 3,
             self.revoke_descendants: 1,
@@ -130,6 +136,10 @@ class Comparison:
             self.restart: 1,
             self.fail_over: 1,
         }
+
+    async def run(self, step_count: int) -> None:
+        """Run the steps. The output lists them, and pytest shows it after a failure."""
+        weights = self.step_weights()
         for node in NODES:
             self._write_files(node)
         await self.pair.start()
@@ -245,7 +255,7 @@ class Comparison:
         verbs = ("read", "read", "delete", "destroy", "admin", "write")
         choice = self.random.choice
         return [
-            Rule(choice(PATTERNS), choice(verbs), self.random.random() < 0.75)
+            Rule(choice(self.patterns), choice(verbs), self.random.random() < 0.75)
             for _ in range(self.random.randrange(8))
         ]
 

@@ -5,7 +5,8 @@ set of roles, whose rules are looked up at the time of the request. A token's li
 
 * Its own roles.
 * The roles that each of its creators had when it created the next credential. The creators of a
-  login are the last token that wrote the AppRole, and the token that issued the secret ID.
+  login are the last token that wrote the AppRole, and the token that issued the secret ID. Those of
+  a JWT login are the last writers of the mount's configuration and of the JWT role.
 * The current roles of its static ancestors, while those are in the node's tokens file.
 * The last roles of its other static ancestors: those that the node loaded, and those that a primary
   has replicated.
@@ -105,11 +106,42 @@ class SecretId:
 
 
 @dataclass(eq=False)
+class JwtRole:
+    """A JWT role. It outlives the token that wrote it."""
+
+    key: str  # Managing it needs `admin` on this key.
+    roles: Roles
+    subject: str
+    origin: Origin
+
+
+@dataclass(eq=False)
+class Mount:
+    """A JWT or Kubernetes login method. Its origin comes from the writer of its configuration."""
+
+    path: str
+    type: str
+    description: str = ""
+    trusted_key: str | None = None  # None until the mount is configured.
+    origin: Origin = Origin()
+    jwt_roles: dict[str, JwtRole] = field(default_factory=dict)
+
+    @property
+    def config_key(self) -> str:
+        """The key on which a caller needs `admin` to manage the configuration."""
+        return f"auth/{self.path}/config"
+
+    def role_key(self, name: str) -> str:
+        """Return the key on which a caller needs `admin` to manage a JWT role."""
+        return f"auth/{self.path}/role/{name}"
+
+
+@dataclass(eq=False)
 class Token:
-    """A stored token. Its parent is a token, an AppRole or the name of a static token."""
+    """A stored token. Its parent is a token, an AppRole, a JWT role or a static token's name."""
 
     roles: Roles
-    parent: Token | AppRole | str
+    parent: Token | AppRole | JwtRole | str
     origin: Origin  # What the parent does not supply. It is empty if the parent is a token.
     expires_ms: float
     uses_left: float = inf
@@ -118,6 +150,7 @@ class Token:
 
 
 Caller = Token | StaticToken
+Credential = Token | AppRole | SecretId | Mount | JwtRole
 
 
 @dataclass(eq=False)
@@ -167,6 +200,7 @@ class Model:
     tokens: list[Token] = field(default_factory=list)
     approles: dict[str, AppRole] = field(default_factory=dict)
     secret_ids: list[SecretId] = field(default_factory=list)
+    mounts: dict[str, Mount] = field(default_factory=dict)
     removed_roles: dict[str, set[Roles]] = field(default_factory=dict)
     versions: list[Version] = field(default_factory=list)
 
@@ -276,7 +310,7 @@ class Model:
         return all(decide(limit, verb, key) for verb, key in granted for limit in limits)
 
     def may_delegate(self, caller: Caller, roles: Roles) -> bool:
-        """Return whether a token may pass roles on to a token, an AppRole or a secret ID."""
+        """Return whether a token may pass roles on to another credential."""
         return (
             (isinstance(caller, StaticToken) or caller.uses_left == inf)
             and (roles == self.roles(caller) or self.covers(caller, roles))
@@ -308,8 +342,8 @@ class Model:
         is_parent = token.parent == (caller.name if isinstance(caller, StaticToken) else caller)
         return (is_parent and not token.is_privileged) or self.allows(caller, "admin", "tokens")
 
-    def revoke_children(self, parent: AppRole | str) -> None:
-        """Revoke the children of an AppRole or a static token, and so their descendants."""
+    def revoke_children(self, parent: AppRole | JwtRole | str) -> None:
+        """Revoke the children of an AppRole, a JWT role or a static token, with descendants."""
         for token in self.tokens:
             token.is_revoked |= token.parent == parent
 
@@ -343,14 +377,70 @@ class Model:
         self.tokens.append(Token(approle.roles, approle, origin, self.now_ms + ttl_ms))
         return self.tokens[-1]
 
+    # JWT login
+
+    def sees_mount(self, caller: Caller, mount: Mount) -> bool:
+        """Return whether a token may enable mounts, or may administer any part of this one."""
+        keys = [key for key in self.keys if key.startswith(f"auth/{mount.path}/")]
+        return any(self.allows(caller, "admin", key) for key in ("admin", *keys))
+
+    def disable_mount(self, mount: Mount) -> None:
+        """Remove a mount with its JWT roles and their tokens."""
+        for jwt_role in self.mounts.pop(mount.path).jwt_roles.values():
+            self.revoke_children(jwt_role)
+
+    def may_configure(self, caller: Caller, mount: Mount) -> bool:
+        """Return whether a token may choose a mount's keys, which give access to all JWT roles."""
+        return (
+            self.allows(caller, "admin", mount.config_key)
+            and self.may_delegate(caller, Roles())
+            and all(self.covers(caller, each.roles) for each in mount.jwt_roles.values())
+        )
+
+    def configure(self, caller: Caller, mount: Mount, trusted_key: str) -> None:
+        """Replace a mount's configuration. This affects only later logins."""
+        mount.trusted_key, mount.origin = trusted_key, self.inheritance(caller)
+
+    def may_put_jwt_role(self, caller: Caller, key: str, roles: Roles) -> bool:
+        """Return whether a token may write a JWT role that has these roles afterward."""
+        return self.allows(caller, "admin", key) and self.may_delegate(caller, roles)
+
+    def put_jwt_role(
+        self, caller: Caller, mount: Mount, name: str, roles: Roles, subject: str
+    ) -> None:
+        """Create or change a JWT role. A change affects only later logins."""
+        origin = self.inheritance(caller)
+        new = JwtRole(mount.role_key(name), roles, subject, origin)
+        jwt_role = mount.jwt_roles.setdefault(name, new)
+        jwt_role.roles, jwt_role.subject, jwt_role.origin = roles, subject, origin
+
+    def delete_jwt_role(self, mount: Mount, name: str) -> None:
+        """Remove a JWT role with its tokens, if it exists."""
+        if name in mount.jwt_roles:
+            self.revoke_children(mount.jwt_roles.pop(name))
+
+    def may_log_in_with_jwt(self, mount: Mount, name: str, signing_key: str, subject: str) -> bool:
+        """Return whether a JWT role accepts a JWT that is valid in all other respects."""
+        is_bound = name in mount.jwt_roles and mount.jwt_roles[name].subject == subject
+        return is_bound and mount.trusted_key == signing_key
+
+    def log_in_with_jwt(self, mount: Mount, name: str, ttl_ms: int) -> Token:
+        """Create a token that the writers of both the configuration and the JWT role limit."""
+        jwt_role = mount.jwt_roles[name]
+        origin = mount.origin | jwt_role.origin
+        self.tokens.append(Token(jwt_role.roles, jwt_role, origin, self.now_ms + ttl_ms))
+        return self.tokens[-1]
+
     # Adoption
 
-    def adoptable(self, name: str) -> list[Token | AppRole | SecretId]:
+    def adoptable(self, name: str) -> list[Credential]:
         """Return the credentials that name a static token. Expired tokens are still stored."""
         credentials = [
             *(token for token in self.tokens if not token.is_revoked),
             *self.approles.values(),
             *filter(self.may_log_in, self.secret_ids),
+            *self.mounts.values(),
+            *(each for mount in self.mounts.values() for each in mount.jwt_roles.values()),
         ]
         return [each for each in credentials if name in each.origin.static_names]
 
@@ -358,12 +448,20 @@ class Model:
         """Return whether a token may adopt. It must be static, and able to create everything."""
         if not (isinstance(caller, StaticToken) and self.allows(caller, "admin", "tokens")):
             return False
-        holders = [c.approle if isinstance(c, SecretId) else c for c in self.adoptable(name)]
-        return all(
-            self.covers(caller, each.roles)
-            and (isinstance(each, Token) or self.allows(caller, "admin", f"approles/{each.name}"))
-            for each in holders
-        )
+        return all(self._could_create(caller, each) for each in self.adoptable(name))
+
+    def _could_create(self, caller: StaticToken, credential: Credential) -> bool:
+        match credential:
+            case Token():
+                return self.covers(caller, credential.roles)
+            case AppRole():
+                return self.may_manage(caller, credential.name, credential.roles)
+            case SecretId():
+                return self._could_create(caller, credential.approle)
+            case Mount():
+                return self.may_configure(caller, credential)
+            case JwtRole():
+                return self.may_put_jwt_role(caller, credential.key, credential.roles)
 
     def adopt(self, caller: StaticToken, name: str) -> None:
         """Replace a static ancestor. Its current roles remain a limit, so nothing is gained."""
