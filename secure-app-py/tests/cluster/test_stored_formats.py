@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -25,6 +26,7 @@ from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.system.files import write_durably
 from store_support.cluster import http_get, http_request, make_pair, run_command
+from store_support.simulated_pair import SimulatedPair, simulated
 
 pytestmark = pytest.mark.cluster
 FIXTURES = Path(__file__).parents[1] / "fixtures"
@@ -230,3 +232,31 @@ def test_state_with_the_start_of_its_epoch_is_readable() -> None:
 def test_response_with_an_action_is_readable() -> None:
     (response,) = decode_changes((FIXTURES / "response_action.msgpack").read_bytes())
     assert response.action == "vault/patch"
+
+
+@pytest.mark.full
+@simulated(is_started=False)
+async def test_jwt_mounts_roles_and_tokens_are_readable(pair: SimulatedPair) -> None:
+    """In the simulation, the stored token never ages, and the stored URL leads to no server."""
+
+    async def read_verbs(token: str) -> list[str] | None:
+        reply = await pair.request(pair.b, "GET", "/capabilities?key=k", token=token)
+        return reply.json.get("verbs")
+
+    files = pair.a.files
+    unpack("jwt_login.tar.xz", files)
+    shutil.copytree(files / "stored", pair.a.directory, dirs_exist_ok=True)
+    pair.remove_anchors(pair.a)  # The replica is new.
+    logins = json.loads((files / "logins.json").read_text())
+    tokens = [(files / "token.txt").read_text()]
+    await pair.start()
+    for body in logins["rejected"]:  # Each one violates another binding.
+        reply = await pair.request(pair.a, "POST", "/login", body, token="")
+        assert (reply.status, "claim" in reply.json["detail"]) == (401, True)
+    for body in logins["accepted"]:  # A job, and then a pod.
+        tokens.append((await pair.request(pair.a, "POST", "/login", body, token="")).json["token"])
+    assert [await read_verbs(token) for token in tokens] == [["read", "list"]] * 3
+    await pair.request(pair.a, "DELETE", "/v1/sys/auth/jwt")
+    pair.write_tokens(pair.b, {"ops": "undefined"})  # This static token has written all entries.
+    pair.b.send_sighup()
+    assert [await read_verbs(token) for token in tokens] == [None, None, []]
