@@ -49,8 +49,8 @@ class _Schedule:
 
     config: IssuerConfig
     task: asyncio.Task[None] | None = None  # The latest fetch, which may have ended.
-    due_s: float = -math.inf  # The time of the next periodic fetch.
-    on_demand_s: float = -math.inf  # The earliest time at which a login may cause a fetch.
+    due_at_s: float = -math.inf  # The time of the next periodic fetch.
+    on_demand_at_s: float = -math.inf  # The earliest time at which a login may cause a fetch.
     has_failed: bool = False  # Whether the last completed fetch failed.
 
     @property
@@ -80,9 +80,9 @@ class IssuerMonitor:
             await asyncio.sleep(CHECK_INTERVAL_S)
             is_active = routing.accepts_writes() and routing.availability() is Availability.SERVING
             paths = registry.mount_paths(self._service) if is_active else []
-            self._schedules = {path: each for path in paths if (each := self._schedule(path))}
+            self._schedules = {path: each for path in paths if (each := self._get_schedule(path))}
             for path, schedule in self._schedules.items():
-                if time.monotonic() >= schedule.due_s and not schedule.is_fetching:
+                if time.monotonic() >= schedule.due_at_s and not schedule.is_fetching:
                     schedule.task = self._tasks.spawn(self._refresh(path, schedule))
 
     async def refresh_on_demand(self, path: str) -> bool:
@@ -93,12 +93,12 @@ class IssuerMonitor:
         """
         known_keys = self._stored_keys(path)
         for _ in range(2):
-            if (schedule := self._schedule(path)) is None:
+            if (schedule := self._get_schedule(path)) is None:
                 break
             if not schedule.is_fetching:
-                if time.monotonic() < schedule.on_demand_s:
+                if time.monotonic() < schedule.on_demand_at_s:
                     return not schedule.has_failed
-                schedule.on_demand_s = time.monotonic() + ON_DEMAND_INTERVAL_S
+                schedule.on_demand_at_s = time.monotonic() + ON_DEMAND_INTERVAL_S
                 schedule.task = self._tasks.spawn(self._refresh(path, schedule))
             if schedule.task is not None:
                 # Unlike `await`, `asyncio.wait` does not cancel the fetch together with the login.
@@ -117,7 +117,7 @@ class IssuerMonitor:
         stored = registry.find_mount(self._service, path)
         return stored[0].key_set if stored else None
 
-    def _schedule(self, path: str) -> _Schedule | None:
+    def _get_schedule(self, path: str) -> _Schedule | None:
         """Return the schedule of a mount's current configuration, or None if it fetches no keys."""
         mount, _ = registry.find_mount(self._service, path) or (None, 0)
         if mount is None or mount.config is None or mount.config.pem_keys:
@@ -128,11 +128,11 @@ class IssuerMonitor:
 
     async def _refresh(self, path: str, schedule: _Schedule) -> None:
         started_s = time.monotonic()
-        schedule.due_s = started_s + RETRY_INTERVAL_S
+        schedule.due_at_s = started_s + RETRY_INTERVAL_S
         try:
             await self._fetch_and_store(path, schedule.config)
         except (_MountChangedError, plan.OperationFailedError):
-            schedule.due_s = schedule.on_demand_s = -math.inf
+            schedule.due_at_s = schedule.on_demand_at_s = -math.inf
         except (issuer.IssuerError, plan.WriteRejectedError, plan.OutcomeUnknownError) as e:
             if not schedule.has_failed:
                 log.warning(
@@ -142,11 +142,14 @@ class IssuerMonitor:
                     extra={"event": "issuer_unavailable"},
                 )
             schedule.has_failed = True
+        except Exception:
+            schedule.has_failed = True  # The keys go stale after an unexpected error too.
+            raise
         else:
             if schedule.has_failed:
                 log.info("the keys of auth/%s are up to date again", path)
             schedule.has_failed = False
-            schedule.due_s = started_s + REFRESH_INTERVAL_S
+            schedule.due_at_s = started_s + REFRESH_INTERVAL_S
 
     async def _fetch_and_store(self, path: str, config: IssuerConfig) -> None:
         service = self._service

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 
+from secure_store.api.jwt_login import keys
 from store_support.jwt_issuer import signer
 from store_support.simulated_issuer import SimulatedIssuer, configure, enable_mount, log_in
 from store_support.simulated_pair import simulated
@@ -269,3 +271,12 @@ async def test_permission_that_is_lost_during_the_fetch_does_not_reach_logins(pa
     token = (await log_in(pair)).json["token"]
     reply = await pair.request(pair.a, "GET", "/capabilities?key=k", token=token)
     assert reply.json["verbs"] == ["list"]
+
+
+@simulated()
+async def test_unexpected_error_in_a_refresh_causes_the_warning(pair):
+    await SimulatedIssuer.start(pair)
+    pair.expected_errors.append("injected")
+    with mock.patch.object(keys, "from_jwks", side_effect=RuntimeError("injected")):
+        assert (await log_in(pair, "second")).status == 401
+    assert await is_warning(pair, pair.a)

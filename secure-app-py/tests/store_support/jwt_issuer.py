@@ -70,9 +70,13 @@ def _without_none(fields: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-@cache
 def signer(key_id: str = "first", algorithm: str = "ES256") -> Signer:
     """Return a random key, which is the same for the same arguments."""
+    return _generate(key_id, algorithm)
+
+
+@cache
+def _generate(key_id: str, algorithm: str) -> Signer:
     if algorithm in _CURVES:
         return Signer(key_id, algorithm, ec.generate_private_key(_CURVES[algorithm]))
     if algorithm == "EdDSA":
