@@ -74,6 +74,13 @@ def _parse_jwt(body: _JwtConfig) -> IssuerConfig:
             **msgspec.structs.asdict(body),
             "jwt_validation_pubkeys": split_names(body.jwt_validation_pubkeys),
             "jwt_supported_algs": algorithms,
+            # Typed clients expect the defaults of the settings that are not supported.
+            "jwks_pairs": [],
+            "oidc_client_id": "",
+            "oidc_response_mode": "",
+            "oidc_response_types": [],
+            "provider_config": {},
+            "unsupported_critical_cert_extensions": [],
         },
     )
 
@@ -82,8 +89,7 @@ def _parse_kubernetes(body: _KubernetesConfig) -> IssuerConfig:
     pem_keys, host = _split_pem(body.pem_keys), body.kubernetes_host.strip().rstrip("/")
     if not (pem_keys or host):
         raise ApiError(400, "set kubernetes_host or pem_keys")
-    if body.disable_iss_validation is False and not body.issuer:
-        raise ApiError(400, "disable_iss_validation=false requires issuer")
+    # Terraform sends `false` without an issuer by default. As in Vault, that binds no issuer.
     bound_issuer = "" if body.disable_iss_validation else body.issuer
     fields = msgspec.structs.asdict(body)
     bearer_token = encoding.strip(fields.pop("token_reviewer_jwt"))
@@ -96,8 +102,9 @@ def _parse_kubernetes(body: _KubernetesConfig) -> IssuerConfig:
         fields={
             **fields,
             "pem_keys": split_names(body.pem_keys),
-            "disable_iss_validation": not bound_issuer,
+            "disable_iss_validation": body.disable_iss_validation is not False and not bound_issuer,
             "token_reviewer_jwt_set": bool(bearer_token),
+            "use_annotations_as_alias_metadata": False,
         },
     )
 

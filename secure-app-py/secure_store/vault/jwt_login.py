@@ -15,6 +15,7 @@ from secure_store.api.schemas import validate_key
 from secure_store.vault import jwt_config, jwt_roles
 from secure_store.vault.dialect import envelope, no_content, read_body, reject_unsupported_headers
 from secure_store.vault.tokens import new_token_response
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 
 class _LoginBody(msgspec.Struct, frozen=True):
@@ -25,7 +26,9 @@ class _LoginBody(msgspec.Struct, frozen=True):
 async def login(request: RequestContext) -> Response:
     """Exchange a JWT for a token."""
     body = read_body(request, _LoginBody)
-    issued = await log_in(request, request.path_params["mount"], body.role or "", body.jwt or "")
+    if not body.jwt:
+        raise ApiError(400, "Missing field", field="jwt")
+    issued = await log_in(request, request.path_params["mount"], body.role or "", body.jwt)
     return new_token_response(request, issued)
 
 

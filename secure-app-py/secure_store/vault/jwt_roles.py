@@ -83,8 +83,16 @@ def apply_request(
 
 
 def _apply(
-    request: RequestContext, body: _RoleBody, old: RoleSettings, **other_changes: object
+    request: RequestContext,
+    body: _RoleBody,
+    old: RoleSettings,
+    inert_fields: dict[str, object],
+    **other_changes: object,
 ) -> RoleSettings:
+    inert_fields = old.inert_fields | {k: v for k, v in inert_fields.items() if v is not None}
+    if (policies := body.requested_policies) is not None:
+        # The roles usually omit `default`, which Terraform would then try to add in every plan.
+        inert_fields["token_policies"] = sorted({name.lower() for name in split_names(policies)})
     changes = token_settings.requested_changes(
         request,
         body,
@@ -94,7 +102,7 @@ def _apply(
         token_uses=body.num_uses,
         **other_changes,
     )
-    return msgspec.structs.replace(old, **changes)
+    return msgspec.structs.replace(old, inert_fields=inert_fields, **changes)
 
 
 def _apply_jwt_fields(
@@ -117,7 +125,7 @@ def _apply_jwt_fields(
         is_user_claim_pointer=body.user_claim_json_pointer,
         claim_mappings=_parse_claim_mappings(body.claim_mappings),
         leeway_ms=-1000 if str(leeway).startswith("-") else optional_duration(leeway),
-        inert_fields=None if redirect_uris is None else {"allowed_redirect_uris": redirect_uris},
+        inert_fields={"allowed_redirect_uris": redirect_uris},
     )
     if not settings.user_claim:
         raise ApiError(400, "user_claim is required: name a claim such as sub")
@@ -154,7 +162,7 @@ def _apply_kubernetes_fields(
         uses_globs=True,
         user_claim="sub",
         claim_mappings=_KUBERNETES_METADATA,
-        inert_fields=body.alias_name_source and {"alias_name_source": body.alias_name_source},
+        inert_fields={"alias_name_source": body.alias_name_source},
     )
     if not any(settings.audiences):
         raise ApiError(
@@ -219,7 +227,7 @@ def describe(mount_type: MountType, settings: RoleSettings) -> dict[str, object]
         }
     return {
         **fields,
-        **settings.inert_fields,
         **token_settings.describe(settings),
+        **settings.inert_fields,
         "token_explicit_max_ttl": settings.token_explicit_max_ttl_ms // 1000,
     }

@@ -35,6 +35,11 @@ class TokenFields(msgspec.Struct, frozen=True):
     token_strictly_bind_ip: bool | None = None  # Only OpenBao has this field.
     token_bound_cidrs: NameList = None
 
+    @property
+    def requested_policies(self) -> NameList:
+        """The policies under either of their names."""
+        return self.policies if self.token_policies is None else self.token_policies
+
 
 def requested_changes(
     request: RequestContext, body: TokenFields, **other_changes: object
@@ -50,7 +55,7 @@ def requested_changes(
     token_type = _TOKEN_TYPE_ALIASES.get(body.token_type or "", body.token_type)
     if (token_type or "") not in TOKEN_TYPES:
         raise ApiError(400, f"invalid 'token_type' value {body.token_type!r}")
-    policies = body.policies if body.token_policies is None else body.token_policies
+    policies = body.requested_policies
     period = body.period if body.token_period is None else body.token_period
     changes = {
         "roles": None if policies is None else parse_policies(request, policies),
