@@ -1,4 +1,4 @@
-"""Tests of the Vault API with hvac, `vault agent` and Terraform's Vault provider.
+"""Tests of the Vault API with hvac, the `vault` command and agent, and Terraform's Vault provider.
 
 The provider test needs `TF_PLUGIN_DIR`, a directory for `terraform init -plugin-dir`. conda-forge's
 package `terraform-provider-vault` installs one as `plugins/`.
@@ -21,18 +21,34 @@ from store_support.hashicorp import (
     needs_terraform,
     needs_vault,
     run_terraform,
+    run_vault,
     running_program,
+)
+from store_support.jwt_issuer import (
+    AUDIENCE,
+    POD_ROLE,
+    ROLE,
+    SUBJECT,
+    pod_claims,
+    running_issuer,
+    signer,
 )
 from store_support.shared_pair import ADMIN_TOKEN, USER_TOKEN, Store, running_store
 from testkit.cluster import until_blocking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
+# The field for fixed keys and a role, for each method. Both roles accept `sign_for_both_methods()`.
+JWT_METHODS = {"jwt": ("jwt_validation_pubkeys", ROLE), "kubernetes": ("pem_keys", POD_ROLE)}
 PLUGIN_DIR = os.environ.get("TF_PLUGIN_DIR")
 AGENT_CONFIG = """
 auto_auth {
   method "%s" {
-    config = { %s }
+    mount_path = "auth/%s"
+    config     = { %s }
+  }
+  sink "file" {
+    config = { path = "token" }
   }
 }
 template {
@@ -107,6 +123,10 @@ def vault_variables(store: Store) -> dict[str, str]:
     return {"VAULT_ADDR": store.cluster.url(0), "VAULT_CACERT": str(store.certificate)}
 
 
+def sign_for_both_methods(key_id: str) -> str:
+    return signer(key_id).sign(**pod_claims() | {"sub": SUBJECT})
+
+
 wait_until = partial(until_blocking, timeout_s=60, poll_s=0.1)
 
 
@@ -132,6 +152,44 @@ def test_hvac_logs_in_renews_and_revokes_through_the_replica(store: Store) -> No
     assert child.sys.get_capabilities(["secret/data/app/db"])["capabilities"] == ["read"]
     machine.auth.token.revoke_self()
     assert (machine.is_authenticated(), child.is_authenticated()) == (False, False)
+
+
+def test_hvac_manages_and_uses_the_jwt_method(store: Store) -> None:
+    admin, job, mount = vault_client(store), vault_client(store, "", node=1), {"path": "hvac-jwt"}
+    admin.sys.enable_auth_method("jwt", **mount)
+    api = admin.auth.jwt
+    api.configure(jwt_validation_pubkeys=[signer().pem], default_role="ci", **mount)
+    assert api.read_config(**mount)["data"]["default_role"] == "ci"
+    api.create_role("ci", allowed_redirect_uris=[], **ROLE, **mount)
+    assert api.read_role("ci", **mount)["data"].items() >= ROLE.items()
+    assert api.list_roles(**mount)["data"]["keys"] == ["ci"]
+
+    with pytest.raises(hvac.exceptions.InvalidRequest, match="sub"):
+        job.auth.jwt.jwt_login("ci", signer().sign(sub="other"), **mount)
+    job.auth.jwt.jwt_login("ci", signer().sign(), **mount)
+    assert job.read("secret/data/app/db")["data"]["data"] == {"password": "hunter2"}
+    api.delete_role("ci", **mount)
+    assert not job.is_authenticated()
+
+
+def test_hvac_manages_and_uses_the_kubernetes_method(store: Store) -> None:
+    admin, pod = vault_client(store), vault_client(store, "", node=1)
+    admin.sys.enable_auth_method("kubernetes", path="hvac-pods")
+    api, mount = admin.auth.kubernetes, {"mount_point": "hvac-pods"}
+    with running_issuer() as issuer:
+        api.configure(issuer.url, token_reviewer_jwt="reviewer", **mount)
+        assert api.read_config(**mount)["kubernetes_host"] == issuer.url
+        api.create_role("web", ["web"], ["shop"], policies=["user"], audience=AUDIENCE, **mount)
+        assert api.read_role("web", **mount).items() >= POD_ROLE.items()
+        assert api.list_roles(**mount)["keys"] == ["web"]
+
+        with pytest.raises(hvac.exceptions.Forbidden, match="namespace"):
+            pod.auth.kubernetes.login("web", signer().sign(**pod_claims("blog")), **mount)
+        pod.auth.kubernetes.login("web", signer().sign(**pod_claims()), **mount)
+        assert pod.read("secret/data/app/db")["data"]["data"] == {"password": "hunter2"}
+        api.delete_role("web", **mount)
+        assert not pod.is_authenticated()
+        admin.sys.disable_auth_method("hvac-pods")
 
 
 def test_credentials_from_vault_can_be_kept(store: Store) -> None:
@@ -227,7 +285,7 @@ def test_agent_logs_in_once_and_renews(store: Store, tmp_path: Path) -> None:
     (tmp_path / "role_id").write_text(credentials.role_id)
     (tmp_path / "secret_id").write_text(credentials.secret_id + "\n")
     files = 'role_id_file_path = "role_id", secret_id_file_path = "secret_id"'
-    (tmp_path / "agent.hcl").write_text(AGENT_CONFIG % ("approle", files))
+    (tmp_path / "agent.hcl").write_text(AGENT_CONFIG % ("approle", "approle", files))
 
     def actions() -> list[str]:
         return [entry["action"] for entry in store.audit_entries("approle-agent")]
@@ -237,6 +295,63 @@ def test_agent_logs_in_once_and_renews(store: Store, tmp_path: Path) -> None:
         wait_until((tmp_path / "password").exists)
     assert (tmp_path / "password").read_text() == "hunter2"
     assert actions().count("vault/login") == 1
+
+
+@needs_vault
+@pytest.mark.parametrize("method", JWT_METHODS)
+def test_command_manages_and_uses_a_jwt_mount(store: Store, tmp_path: Path, method: str) -> None:
+    def vault(command: str, token: str = ADMIN_TOKEN) -> str:
+        return run_vault(tmp_path, *command.split(), VAULT_TOKEN=token, **vault_variables(store))
+
+    mount, (keys_field, role) = f"command/{method}", JWT_METHODS[method]
+    (tmp_path / "key.pem").write_text(signer("first").pem)
+    (tmp_path / "role.json").write_text(json.dumps(role))
+    (tmp_path / "jwt").write_text(sign_for_both_methods("first") + "\n")
+    vault(f"auth enable -path={mount} {method}")
+    vault(f"auth tune -description=Tuned {mount}")
+    listed = json.loads(vault("auth list -format=json"))[f"{mount}/"]
+    assert (listed["type"], listed["description"]) == (method, "Tuned")
+    vault(f"write auth/{mount}/config {keys_field}=@key.pem")
+    vault(f"write auth/{mount}/role/ci @role.json")
+    vault(f"write auth/{mount}/role/ci ttl=10m token_num_uses=9")
+    assert vault(f"read -field=token_ttl auth/{mount}/role/ci") == "600"
+    assert json.loads(vault(f"list -format=json auth/{mount}/role")) == ["ci"]
+
+    token = vault(f"write -field=token auth/{mount}/login role=ci jwt=@jwt", token="")
+    assert vault("kv get -field=password secret/app/db", token) == "hunter2"
+    vault(f"auth disable {mount}")
+    assert mount not in vault("auth list -detailed")
+    assert not vault_client(store, token).is_authenticated()
+
+
+@needs_vault
+@pytest.mark.parametrize(("method", "option"), [("jwt", "path"), ("kubernetes", "token_path")])
+def test_agent_logs_in_with_the_new_jwt_after_a_revocation(
+    store: Store, tmp_path: Path, method: str, option: str
+) -> None:
+    admin, mount, (keys_field, role) = vault_client(store), f"agent-{method}", JWT_METHODS[method]
+    admin.sys.enable_auth_method(method, path=mount)
+    admin.write_data(f"auth/{mount}/role/ci", data={**role, "token_ttl": 6})
+    settings = f'role = "ci", {option} = "jwt", remove_jwt_after_reading = false'
+    (tmp_path / "agent.hcl").write_text(AGENT_CONFIG % (method, mount, settings))
+
+    def rotate_key(key_id: str) -> None:
+        admin.write_data(f"auth/{mount}/config", data={keys_field: signer(key_id).pem})
+        (tmp_path / "jwt").write_text(sign_for_both_methods(key_id))
+
+    def has_valid_token() -> bool:
+        sink = tmp_path / "token"
+        return sink.exists() and vault_client(store, sink.read_text()).is_authenticated()
+
+    rotate_key("first")
+    with running_program(tmp_path, VAULT, "agent", "-config=agent.hcl", **vault_variables(store)):
+        wait_until(lambda: has_valid_token() and (tmp_path / "password").exists())
+        first_token = (tmp_path / "token").read_text()
+        rotate_key("second")  # The first JWT can no longer log in.
+        assert store.command("token", "revoke", f"jwt:{mount}/ci").exit_code == 0
+        assert not vault_client(store, first_token).is_authenticated()
+        wait_until(has_valid_token)
+    assert (tmp_path / "password").read_text() == "hunter2"
 
 
 @needs_terraform

@@ -18,6 +18,7 @@ import pytest
 from store_support.hashicorp import ROOT_TOKEN, RealVault, needs_vault, running_vault
 from store_support.shared_pair import ADMIN_TOKEN, HttpResult, Store, running_store
 from store_support.vault_calls import Call, CallGenerator
+from store_support.vault_responses import differences, normalize_fields
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full, needs_vault]
 
@@ -34,16 +35,6 @@ POLICIES = {
 }
 CREDENTIAL_FIELDS = {"client_token": "token", "accessor": "accessor"}
 SECRET_ID_FIELDS = ("secret_id", "secret_id_accessor")
-# Times and lifetimes depend on when each server received the call.
-TIMESTAMP = re.compile(r"2\d{3}-\d\d-\d\dT[\d:.]+(Z|[+-][\d:]+)")
-SECONDS_FIELDS = ("ttl", "lease_duration")
-IGNORED_FIELDS = {
-    *("request_id", "creation_time", "server_time_utc"),  # These are unique to each response.
-    *("warnings", "mount_type", "display_name", "description", "entity_id"),
-    # The store does not record these.
-    *("created_by", "deleted_by", "last_updated_by", "last_renewal", "last_renewal_time"),
-    "alias_metadata",
-}
 MOUNT_FIELDS = ("type", "options", "local", "seal_wrap")
 HEALTH_FIELDS = ("initialized", "sealed", "standby", "performance_standby")
 
@@ -114,29 +105,6 @@ def normalize(call: Call, result: HttpResult) -> dict[str, Any]:
 
 def select(fields: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
     return {name: fields[name] for name in names}
-
-
-def normalize_fields(value: Any, name: str = "") -> Any:
-    match value:
-        case dict():
-            return {k: normalize_fields(v, k) for k, v in value.items() if k not in IGNORED_FIELDS}
-        case list() if name in ("policies", "token_policies", "keys"):
-            return sorted(item for item in value if item != "default")
-        case str() if TIMESTAMP.fullmatch(value):
-            return "a time"
-        case int() if name in SECONDS_FIELDS:
-            return round(value / 600)
-    return value
-
-
-def differences(path: str, expected: Any, actual: Any) -> Iterator[str]:
-    if isinstance(expected, dict) and isinstance(actual, dict):
-        for name in sorted(expected.keys() | actual.keys()):
-            yield from differences(
-                f"{path}.{name}", expected.get(name, "absent"), actual.get(name, "absent")
-            )
-    elif expected != actual:
-        yield f"{path}: Vault has {expected!r}, the store has {actual!r}"
 
 
 @pytest.fixture(scope="module")

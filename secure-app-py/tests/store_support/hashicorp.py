@@ -9,6 +9,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -45,10 +46,10 @@ def isolated_environment(home: Path, **variables: str) -> dict[str, str]:
     }
 
 
-def run_terraform(directory: Path, *args: str, **variables: str) -> str:
-    """Run Terraform in a directory, check that it succeeds, and return its standard output."""
+def run_program(program: str | None, directory: Path, *args: str, **variables: str) -> str:
+    """Run a program in a directory, check that it succeeds, and return its standard output."""
     result = subprocess.run(
-        [str(TERRAFORM), *args],
+        [str(program), *args],
         cwd=directory,
         env=isolated_environment(directory, **variables),
         capture_output=True,
@@ -58,6 +59,10 @@ def run_terraform(directory: Path, *args: str, **variables: str) -> str:
     )
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
+
+
+run_terraform = partial(run_program, TERRAFORM)
+run_vault = partial(run_program, VAULT)
 
 
 def http_backend_variables(address: str, token: str, certificates: Path) -> dict[str, str]:
