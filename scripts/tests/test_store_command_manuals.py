@@ -1,4 +1,4 @@
-"""Run the examples of the secure store's pages about the command, tokens and certificates."""
+"""Run the examples of the secure store's pages about the command, tokens, JWTs and certificates."""
 
 import json
 import os
@@ -10,10 +10,13 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+import yaml
 
-from scripts.tests.manual_pages import shell_commands
+from scripts.tests.manual_pages import code_blocks, python_program, shell_commands
 from scripts.tests.sandbox import ROOT
 from scripts.tests.session_runner import SessionRunner
+from store_support.jwt_issuer import running_issuer, signer
+from store_support.kubernetes import needs_kubernetes, running_kubernetes
 from testkit.cluster import NodeProcess, Reservation, until
 
 pytestmark = [
@@ -21,6 +24,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
 ]
+needs_vault_command = pytest.mark.skipif(not shutil.which("vault"), reason="requires vault")
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +52,74 @@ async def test_command_and_token_examples(tmp_path):
         await runner.run_examples("secure-app-py/docs/tokens.md", "Issuing tokens")
         tokens = await runner.run("secure-store token list")
         assert ("one-job" in tokens, "approle-web" in tokens) == (True, False)
+
+
+@pytest.fixture
+async def jwt_runner(tmp_path):
+    """Return a session that has stored a secret, and has run the JWT page's first section."""
+    with SessionRunner("secure", tmp_path) as runner:
+        for start_command in shell_commands("secure-app-py/README.md", "Run")[:2]:
+            await runner.run(*start_command)
+        output = await runner.run_examples("secure-app-py/docs/jwt.md", "Try it with your own key")
+        assert output.endswith("read list\n")
+        await runner.run("""secure-store set app/db --json '{"password": "hunter2"}'""")
+        await runner.run("export VAULT_ADDR=$STORE VAULT_CACERT=server.crt")
+        await runner.run("export VAULT_TOKEN=$SECURE_STORE_TOKEN SECURE_STORE_TOKEN=")
+        yield runner
+
+
+def jwt_page_yaml(heading):
+    blocks = [
+        block for block in code_blocks("secure-app-py/docs/jwt.md") if block.heading == heading
+    ]
+    return yaml.safe_load(next(block.text for block in blocks if block.language == "yaml"))
+
+
+def redirect_issuers(runner, url):
+    """Replace the URL of every issuer on the JWT page, so that no request leaves the machine."""
+    page = (ROOT / "secure-app-py/docs/jwt.md").read_text(encoding="utf-8")
+    runner.replacements |= dict.fromkeys(re.findall(r"(?:_url|_host)=(https://\S+)", page), url)
+
+
+async def test_jwt_login_with_own_key(jwt_runner):
+    program = python_program("secure-app-py/docs/jwt.md")
+    assert await jwt_runner.run(f"python -c {shlex.quote(program)}") == "['app/db']\n"
+
+
+@needs_vault_command
+async def test_jwt_login_of_ci_jobs(jwt_runner):
+    with running_issuer() as issuer:
+        redirect_issuers(jwt_runner, issuer.url)
+        await jwt_runner.run_examples("secure-app-py/docs/jwt.md", "GitHub Actions")
+        inputs = jwt_page_yaml("GitHub Actions")["jobs"]["deploy"]["steps"][0]["with"]
+        jwt = signer().sign(iss=issuer.url, aud=inputs["jwtGithubAudience"])
+        login = f"vault write auth/{inputs['path']}/login role={inputs['role']} jwt={jwt}"
+        assert '["user"]' in await jwt_runner.run(login)
+
+        await jwt_runner.run_examples("secure-app-py/docs/jwt.md", "GitLab")
+        job = jwt_page_yaml("GitLab")["deploy"]
+        claims = {"project_id": "22", "ref_protected": "true", **job["id_tokens"]["ID_TOKEN"]}
+        for command in (f"ID_TOKEN={signer().sign(iss=issuer.url, **claims)}", *job["script"]):
+            await jwt_runner.run(command)
+        assert await jwt_runner.run("echo $DB_PASSWORD") == "hunter2\n"
+
+
+@needs_vault_command
+@needs_kubernetes
+async def test_jwt_login_of_a_pod(jwt_runner, tmp_path, tmp_path_factory):
+    pod = jwt_page_yaml("A Kubernetes pod")
+    projection = pod["spec"]["volumes"][0]["projected"]["sources"][0]["serviceAccountToken"]
+    jwt_runner.replacements[pod["spec"]["containers"][0]["volumeMounts"][0]["mountPath"]] = "."
+    with running_kubernetes(tmp_path_factory.mktemp("kubernetes")) as cluster:
+        redirect_issuers(jwt_runner, cluster.url)
+        cluster.create_accounts("shop", "web", "reader")
+        cluster.send("POST", "/api/v1/namespaces/shop/pods?fieldValidation=Strict", pod)
+        shutil.copy(cluster.certificates, tmp_path / "ca.crt")
+        (tmp_path / "reader.jwt").write_text(cluster.token("shop", "reader", cluster.url))
+        # There is no kubelet to write this file.
+        (tmp_path / projection["path"]).write_text(cluster.token(audience=projection["audience"]))
+        await jwt_runner.run_examples("secure-app-py/docs/jwt.md", "A Kubernetes pod")
+    assert "hunter2" in await jwt_runner.run("secure-store get app/db --token_file web.token")
 
 
 class Setup:
