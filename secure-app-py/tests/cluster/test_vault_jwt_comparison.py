@@ -355,6 +355,7 @@ def compare(servers, method, config, token, case):
     for server in servers:
         outcome, responses = ACCEPTED, {}
         for step, (status, body) in run_steps(server, mount, method, config, token, case):
+            assert status < 500, (server, step, body)
             responses[step] = normalize(step, status, body)
             if status >= 400:
                 print(type(server).__name__, step, status, body)
