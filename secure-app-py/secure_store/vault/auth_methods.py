@@ -78,11 +78,11 @@ async def enable_method(request: RequestContext) -> Response:
     if is_tune:
         if f"{path}/" in _BUILT_IN_METHODS:
             raise ApiError(400, _NO_SETTINGS.format("AppRole"))
-        _reject_token_limits(read_body(request, dict[str, object]))
+        _reject_token_limits(request, body)
         return no_content(await registry.set_description(request, path, body.description))
     match body.type:
         case "jwt" | "kubernetes" as method:
-            _reject_token_limits(body.config or {})
+            _reject_token_limits(request, body)
             return no_content(await registry.enable(request, path, method, body.description or ""))
         case "approle" if path == "approle":
             return NO_CONTENT
@@ -111,8 +111,9 @@ def _split_path(request: RequestContext) -> tuple[str, bool]:
     return path.removesuffix("/tune").rstrip("/"), path.endswith("/tune")
 
 
-def _reject_token_limits(settings: dict[str, object]) -> None:
+def _reject_token_limits(request: RequestContext, body: _Body) -> None:
     """Raise ApiError 400 for a mount's setting that would limit its tokens in Vault."""
+    settings = (body.config or {}) | read_body(request, dict[str, object])
     for name, default in _CONFIG.items():
         if settings.get(name) not in (default, "system") and not is_default(settings.get(name)):
             raise ApiError(400, _NO_SETTINGS.format("role"), field=name)

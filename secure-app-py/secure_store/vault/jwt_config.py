@@ -33,6 +33,7 @@ class _KubernetesConfig(msgspec.Struct, frozen=True):
     kubernetes_host: str = ""
     kubernetes_ca_cert: str = ""
     token_reviewer_jwt: str = ""
+    token_reviewer_jwt_set: bool = False  # A read returns this field instead of the JWT.
     pem_keys: NameList = None
     issuer: str = ""
     disable_iss_validation: bool | None = None
@@ -89,6 +90,8 @@ def _parse_kubernetes(body: _KubernetesConfig) -> IssuerConfig:
     pem_keys, host = _split_pem(body.pem_keys), body.kubernetes_host.strip().rstrip("/")
     if not (pem_keys or host):
         raise ApiError(400, "set kubernetes_host or pem_keys")
+    if body.token_reviewer_jwt_set and not body.token_reviewer_jwt:
+        raise ApiError(400, "send token_reviewer_jwt again: a write replaces all settings")
     # Terraform sends `false` without an issuer by default. As in Vault, that binds no issuer.
     bound_issuer = "" if body.disable_iss_validation else body.issuer
     fields = msgspec.structs.asdict(body)

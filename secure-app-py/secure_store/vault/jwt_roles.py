@@ -14,8 +14,8 @@ from secure_store.api.jwt_login.entries import MountType, RoleSettings
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.core.access.claims import BoundClaims, is_restrictive
 from secure_store.vault import token_settings
-from secure_store.vault.dialect import Duration, NameList
-from secure_store.vault.fields import read_settings, split_names
+from secure_store.vault.dialect import Duration, NameList, parse_duration
+from secure_store.vault.fields import is_default, read_settings, split_names
 from secure_store.vault.token_settings import TokenFields, UseCount, optional_duration
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -43,6 +43,13 @@ class _RoleBody(TokenFields, frozen=True):
     ttl: Duration = None
     max_ttl: Duration = None
     num_uses: UseCount = None
+
+    def __post_init__(self) -> None:
+        # A script that reads a role, adds `ttl` and writes it back would otherwise change nothing.
+        for name in ("policies", "ttl", "max_ttl", "period", "num_uses"):
+            value = getattr(self, name)
+            if not is_default(value) and getattr(self, f"token_{name}") not in (None, value):
+                raise ValueError(f"{name} is an earlier name of token_{name}: set only one of them")
 
 
 class _JwtRoleBody(_RoleBody, frozen=True):
@@ -112,7 +119,6 @@ def _apply_jwt_fields(
     # Vault's default type is "oidc", which needs redirect URIs and accepts no JWT from a client.
     if (body.role_type or ("oidc" if redirect_uris else "jwt")) != "jwt":
         raise ApiError(400, "role_type must be jwt: browser login is not supported")
-    leeway = body.clock_skew_leeway
     settings = _apply(
         request,
         body,
@@ -124,7 +130,7 @@ def _apply_jwt_fields(
         user_claim=body.user_claim,
         is_user_claim_pointer=body.user_claim_json_pointer,
         claim_mappings=_parse_claim_mappings(body.claim_mappings),
-        leeway_ms=-1000 if str(leeway).startswith("-") else optional_duration(leeway),
+        leeway_ms=_parse_leeway(body.clock_skew_leeway),
         inert_fields={"allowed_redirect_uris": redirect_uris},
     )
     if not settings.user_claim:
@@ -167,10 +173,15 @@ def _apply_kubernetes_fields(
     if not any(settings.audiences):
         raise ApiError(
             400,
-            "audience is required: name the audience of the pod's projected token. That of a pod's "
-            "default token is usually https://kubernetes.default.svc.cluster.local",
+            "audience is required: name the audience of the pod's projected token. A pod's default "
+            "token usually has the audience https://kubernetes.default.svc.cluster.local",
         )
     return settings
+
+
+def _parse_leeway(leeway: Duration) -> int | None:
+    text = str(leeway)
+    return -parse_duration(text[1:]) if text.startswith("-") else optional_duration(leeway)
 
 
 def _optional_names(names: NameList) -> tuple[str, ...] | None:

@@ -77,8 +77,10 @@ def test_any_mount_and_role_name_works(store, path):
 def test_conflicting_mount_is_refused(store, mount):
     for path in (mount, f"{mount}/inner", "approle", "token/x", "a/role", "a//b"):
         assert store.send("POST", f"/v1/sys/auth/{path}", {"type": "jwt"}).status == 400
-    limited = {"type": "jwt", "config": {"max_lease_ttl": "1h"}}
-    assert "max_lease_ttl" in store.send("POST", "/v1/sys/auth/short", limited).json["errors"][0]
+    for path in ("short", f"{mount}/tune"):
+        for limit in ({"max_lease_ttl": "1h"}, {"config": {"max_lease_ttl": "1h"}}):
+            result = store.send("POST", f"/v1/sys/auth/{path}", {"type": "jwt", **limit})
+            assert "max_lease_ttl" in result.json["errors"][0]
     assert log_in(store, mount).status == 200
 
 
@@ -97,7 +99,9 @@ def test_pod_needs_its_namespace_and_its_service_account(store):
     with running_issuer() as issuer:
         mount = enable(store, "kubernetes", kubernetes_host=issuer.url, token_reviewer_jwt="r3v\n")
         assert issuer.requests[0] == ("/openid/v1/jwks", "Bearer r3v")
-        assert "r3v" not in str(store.send("GET", f"/v1/auth/{mount}/config").json)
+        config = store.send("GET", f"/v1/auth/{mount}/config").json["data"]
+        assert "r3v" not in str(config)
+        assert "again" in store.send("POST", f"/v1/auth/{mount}/config", config).json["errors"][0]
         auth = log_in(store, mount, signer().sign(**pod_claims())).json["auth"]
         assert auth["metadata"]["service_account_namespace"] == "shop"
         for claims in (pod_claims("other"), pod_claims(name="other"), {}):
@@ -125,6 +129,9 @@ def test_pod_needs_its_namespace_and_its_service_account(store):
         ("role/ci", {"bound_cidrs": ["10.0.0.0/8"]}, "bound_cidrs"),
         ("role/ci", {"groups_claim": "groups"}, "groups_claim"),
         ("role/ci", {"bound_claims": {"ref": ["a"] * 501}}, "at most 500"),
+        ("role/ci", {"token_ttl": 0, "ttl": "5m"}, "earlier name"),
+        ("role/ci", {"token_period": "2h", "token_max_ttl": "1h"}, "token_period"),
+        ("role/ci", {"clock_skew_leeway": "-x"}, "duration"),
         ("role/ci", {"max_age": 60}, "max_age"),
         ("role/ci", {"role_type": "oidc"}, "browser"),
         ("role/ci", {"claim_mappings": {"ref": "role"}}, "claim_mappings"),

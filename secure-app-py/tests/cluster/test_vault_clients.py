@@ -211,6 +211,7 @@ def test_credentials_from_vault_can_be_kept(store: Store) -> None:
         ("auth/kubernetes/login", {"role": "web", "jwt": "a.b.c"}, "Kubernetes"),
         ("auth/jwt/login", {"role": "web", "jwt": "a.b.c"}, "JWT"),
         ("auth/clusters/prod/login", {"role": "web", "jwt": "a.b.c"}, "Kubernetes and JWT"),
+        ("auth/machines/login", {"role_id": "a", "secret_id": "b"}, "at auth/approle"),
         ("auth/userpass/login/ana", {"password": "x"}, "userpass"),
         ("sys/auth/sso", {"type": "oidc"}, "OIDC"),
         ("auth/approle/role/open", {"bind_secret_id": False}, "bind_secret_id"),

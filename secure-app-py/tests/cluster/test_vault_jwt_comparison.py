@@ -113,6 +113,8 @@ COMMON_CASES = {
     (ACCEPTED, BAD_CONFIG): {"misspelled setting": Case(config={"isuer": "other"})},
     (ACCEPTED, BAD_ROLE): {
         "misspelled binding": Case(role={"bound_claim": "other"}),
+        "period above the maximum": Case(role={"token_period": "2h", "token_max_ttl": "1h"}),
+        "both names": Case(role={"token_ttl": "2h", "ttl": "1h"}),
         "addresses": Case(role={"token_bound_cidrs": "127.0.0.0/8"}),
     },
     (ACCEPTED, BAD_LOGIN): {
@@ -163,6 +165,7 @@ JWT_CASES = {
         "unlisted algorithm": Case(config={"jwt_supported_algs": "RS256"}),
         "unknown key ID": Case(config=JWKS, header={"kid": "other"}),
         "critical header": Case(header={"crit": ["x"], "x": 1}),
+        "numeric issuer": Case(claims={"iss": 1}),
         "numeric ID": Case(claims={"jti": 1}),
         "numeric audience": Case(claims={"aud": [1, AUDIENCE]}),
         "audience with a slash": Case(claims={"aud": AUDIENCE + "/"}),
@@ -217,7 +220,6 @@ JWT_CASES = {
             role={"bound_claims": {"sub": "repo:*"}, "bound_claims_type": "glob"},
             update={"role_type": "jwt", "token_ttl": "1h"},
         ),
-        "numeric issuer": Case(claims={"iss": 1}),
         "mapped boolean": Case(role={"claim_mappings": {"n": "n"}}, claims={"n": True}),
     },
     (ACCEPTED, BAD_LOGIN): {
@@ -399,7 +401,7 @@ def kubernetes_config(kubernetes):
 
 @for_each_case(COMMON_CASES, JWT_CASES)
 def test_jwt_method(servers, case, outcomes):
-    key = signer() if case.algorithm == "ES256" else signer("first", case.algorithm)
+    key = signer("first", case.algorithm)
     with running_issuer() as issuer:
         issuer.signers = [key]
         config = expand({"jwt_validation_pubkeys": [key.pem]} | case.config, issuer.url)

@@ -37,6 +37,8 @@ async def log_in(context: RequestContext, path: str, role_name: str, jwt: str) -
     access.require_primary(context.service)
     mount, _ = registry.require_mount(context.service, path)
     context.key = f"auth/{path}"
+    if not jwt:
+        raise ApiError(400, "Missing field", field="jwt")
     # A JWT that was read from a file often ends with a line break.
     attempt = partial(_attempt, context, path, role_name.lower(), encoding.strip(jwt))
     try:

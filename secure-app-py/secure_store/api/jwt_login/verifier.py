@@ -43,6 +43,7 @@ class UnknownKeyError(JwtRejectedError):
 class _StandardClaims(msgspec.Struct, frozen=True):
     """The types of the claims. PyJWT alone would accept a string or a boolean as a time."""
 
+    iss: str = ""
     sub: str = ""
     exp: float = 0
     nbf: float = 0
