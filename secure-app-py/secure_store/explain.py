@@ -14,6 +14,7 @@ from secure_store.core.keyspace.changes import (
     PutToken,
     PutValue,
 )
+from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
 from secure_store.core.replication.messages import Ack, Message, Records
 
 
@@ -51,6 +52,8 @@ def describe_decision(
     parts = []
     for change in changes:
         match change:
+            case PutValue(key) | Destroy(key) if key.startswith(INTERNAL_PREFIX):
+                pass
             case PutValue(key, version):
                 parts.append(f"{format_key(key)} has version {version}")
             case MarkDeleted(key, _, deleted_ms):

@@ -405,6 +405,7 @@ class Service(Protocol):
     watches: WatchHub
     limiter: AuthFailureLimiter
     large_reads: SharedReads
+    jwt_turns: asyncio.Semaphore  # See `jwt_login.login.LOGINS_PER_TURN`.
 
     @property
     def node_id(self) -> str:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from secure_store import explain
 from secure_store.api.events import EventHub
+from secure_store.api.jwt_login.login import LOGINS_PER_TURN
 from secure_store.api.keys.shared_reads import SharedReads
 from secure_store.api.keys.watch import WatchHub
 from secure_store.api.service import (
@@ -139,6 +140,7 @@ class StoreNode:
         self.watches = WatchHub()
         self.limiter = AuthFailureLimiter()
         self.large_reads = SharedReads()
+        self.jwt_turns = asyncio.Semaphore(LOGINS_PER_TURN)
         # Explanations contain key names, so they are only logged. They are not published on
         # /events, which any token may read.
         self.explainer = Explainer(log, lambda *_, **__: None)

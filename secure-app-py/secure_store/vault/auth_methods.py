@@ -130,8 +130,5 @@ def reject_method(request: RequestContext) -> Response:
 
 def _unsupported_error(method: str) -> ApiError:
     name = "OIDC" if method == "oidc" else f'"{method[:64]}"'
-    return ApiError(
-        400,
-        f"the {name} login method is not supported: use AppRole, at auth/approle",
-        detail="alternatively, enable a method of the type jwt or kubernetes",
-    )
+    advice = "use AppRole, at auth/approle, or enable the type jwt or kubernetes"
+    return ApiError(400, f"the {name} login method is not supported: {advice}")

@@ -51,7 +51,9 @@ def _parse_jwt(body: _JwtConfig) -> IssuerConfig:
     pem_keys = _split_pem(body.jwt_validation_pubkeys)
     if sum(map(bool, (pem_keys, body.jwks_url, body.oidc_discovery_url))) != 1:
         raise ApiError(
-            400, "set exactly one of jwt_validation_pubkeys, jwks_url and oidc_discovery_url"
+            400,
+            "a write replaces all settings, and needs a value for exactly one of "
+            "jwt_validation_pubkeys, jwks_url and oidc_discovery_url",
         )
     # Ignoring the other source's CA would trust all of the system's authorities instead.
     if (body.jwks_url and body.oidc_discovery_ca_pem) or (
@@ -117,5 +119,7 @@ def _split_pem(texts: NameList) -> tuple[str, ...]:
     text = "\n".join(split_names(texts))
     blocks = re.split("(?=-----BEGIN )", text)[1:]
     if text and not 0 < len(blocks) <= MAX_TRIED_KEYS:
-        raise ApiError(400, f"expected 1 to {MAX_TRIED_KEYS} public keys in PEM format")
+        raise ApiError(
+            400, f"expected 1 to {MAX_TRIED_KEYS} public keys in PEM format, and not a file name"
+        )
     return tuple(blocks)

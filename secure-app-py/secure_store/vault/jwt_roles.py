@@ -56,7 +56,7 @@ class _JwtRoleBody(_RoleBody, frozen=True):
     role_type: str | None = None
     bound_audiences: NameList = None
     bound_subject: str | None = None
-    bound_claims: BoundClaims | None = None
+    bound_claims: BoundClaims | str | None = None
     bound_claims_type: Literal["string", "glob"] | None = None
     user_claim: str | None = None
     user_claim_json_pointer: bool | None = None
@@ -84,6 +84,8 @@ def apply_request(
         body = read_settings(request, _KubernetesRoleBody)
         settings = _apply_kubernetes_fields(request, body, old)
     warnings = token_settings.warnings(request, body, settings)
+    if not settings.roles:
+        warnings.append("The role has no token_policies, so its tokens have no permissions")
     if "*" in settings.subject or ("*" in str(settings.bound_claims) and not settings.uses_globs):
         warnings.append('"*" is a wildcard only in bound_claims, with bound_claims_type=glob')
     return settings, warnings
@@ -115,6 +117,9 @@ def _apply(
 def _apply_jwt_fields(
     request: RequestContext, body: _JwtRoleBody, old: RoleSettings
 ) -> RoleSettings:
+    if isinstance(body.bound_claims, str):
+        advice = "pass the whole role as JSON, as in `vault write PATH @role.json`"
+        raise ApiError(400, f"bound_claims must be an object: {advice}")
     redirect_uris = _optional_names(body.allowed_redirect_uris)
     # Vault's default type is "oidc", which needs redirect URIs and accepts no JWT from a client.
     if (body.role_type or ("oidc" if redirect_uris else "jwt")) != "jwt":

@@ -6,9 +6,11 @@ import asyncio
 
 import pytest
 
+from secure_store.api.jwt_login import verifier
+from secure_store.api.jwt_login.login import LOGINS_PER_TURN
 from secure_store.core.access import token_quotas
 from store_support.jwt_issuer import ROLE
-from store_support.simulated_issuer import configure, enable_mount, log_in
+from store_support.simulated_issuer import SimulatedIssuer, configure, enable_mount, log_in
 from store_support.simulated_pair import simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -66,3 +68,22 @@ async def test_misspelled_role_causes_a_warning_in_the_response(pair):
     await enable_mount(pair)
     reply = await pair.request(pair.a, "POST", JWT_ROLE, {"token_policies": "usre"})
     assert "usre" in reply.json["warnings"][0]
+
+
+@simulated()
+async def test_burst_of_logins_is_verified_a_few_at_a_time(pair, monkeypatch):
+    issuer = await SimulatedIssuer.start(pair)
+    issuer.key_ids, issuer.delay_s = ["second"], 1  # All logins then resume at the same time.
+    check_signature, in_this_iteration, counts = verifier.check_signature, [], []
+
+    def count_and_check(*args):
+        in_this_iteration.append(args)
+        counts.append(len(in_this_iteration))
+        pair.loop.call_soon(in_this_iteration.pop)
+        return check_signature(*args)
+
+    monkeypatch.setattr(verifier, "check_signature", count_and_check)
+    replies = await asyncio.gather(*(log_in(pair, "second") for _ in range(50)))
+    assert {reply.status for reply in replies} == {200}
+    assert max(counts) == LOGINS_PER_TURN
+    assert not pair.a.has_logged("jwt_mounts/")  # An internal key means nothing to an operator.

@@ -51,6 +51,11 @@ async def load_keys(config: IssuerConfig) -> KeySet:
         raise IssuerError(f"the issuer did not respond within {FETCH_TIMEOUT_S:g} s") from None
     except aiohttp.ClientResponseError:  # Its message would include the response's bytes.
         raise IssuerError("the issuer's response is not valid HTTP") from None
+    except aiohttp.ClientConnectorCertificateError as e:
+        raise IssuerError(
+            f"the certificate of {e.host} is not trusted, so check the CA setting (such as "
+            f"jwks_ca_pem) and the host name: {e.certificate_error}"
+        ) from None
     except (aiohttp.ClientError, OSError, ValueError) as e:
         raise IssuerError(" ".join(str(e).split())[:500]) from None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Literal
 
 import jwt
@@ -41,6 +42,12 @@ class _JwkUsage(msgspec.Struct, frozen=True):
     alg: str = ""
     use: str = "sig"
     key_ops: tuple[str, ...] = ("verify",)
+
+
+@lru_cache(maxsize=1024)
+def load(key: PublicKey) -> Any:
+    """Return a key in the form that PyJWT needs. Parsing it takes longer than using it."""
+    return serialization.load_pem_public_key(key.pem.encode())
 
 
 def from_pem(text: str) -> PublicKey:

@@ -6,6 +6,7 @@ misconfigured job cannot slow down the other jobs at its address.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from functools import partial
 
@@ -24,6 +25,9 @@ from secure_store.core.keyspace.plan import CheckOp
 from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http.errors import ApiError
 
+# The most JWTs to verify in one iteration of the event loop. A burst would otherwise delay the
+# heartbeats and all other requests, even after its clients had given up.
+LOGINS_PER_TURN = 8
 MAX_LABEL_CHARACTERS = 256  # OpenID Connect limits a subject to 255.
 
 
@@ -57,6 +61,8 @@ async def log_in(context: RequestContext, path: str, role_name: str, jwt: str) -
 
 async def _attempt(context: RequestContext, path: str, role_name: str, jwt: str) -> IssuedToken:
     context.principal = ANONYMOUS
+    async with context.service.jwt_turns:
+        await asyncio.sleep(0)
     mount, mount_version = registry.require_mount(context.service, path)
     if (config := mount.config) is None:
         raise ApiError(400, "Login method is not configured", detail=f"write auth/{path}/config")

@@ -75,8 +75,8 @@ def require_mount(service: Service, path: str, status: int = 400) -> tuple[Mount
     stored = find_mount(service, path)
     if stored is None:
         detail = (
-            f"nothing is enabled at auth/{path[:64]}. Kubernetes and JWT login must be enabled "
-            "first, and the only other method is AppRole, at auth/approle"
+            f"auth/{path[:64]} is not among the enabled Kubernetes and JWT mounts. AppRole is "
+            "available only at auth/approle"
         )
         raise ApiError(status, "Login method not found", detail=detail)
     return stored

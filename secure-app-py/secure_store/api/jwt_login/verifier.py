@@ -17,8 +17,8 @@ import jwt
 import msgspec
 
 from secure_store.api.jwt_login.entries import KeySet, RoleSettings
-from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS, PublicKey
-from secure_store.core.access.claims import find_mismatch
+from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS, PublicKey, load
+from secure_store.core.access.claims import find_claim, find_mismatch
 
 MAX_JWT_CHARACTERS = 16 * 1024
 DEFAULT_LEEWAY_MS = 60_000
@@ -66,7 +66,7 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
     try:
         for key in _candidate_keys(jwt.get_unverified_header(text), key_set, algorithms):
             with suppress(jwt.InvalidSignatureError):  # Try the next key.
-                payload = jwt.PyJWS(key.algorithms).decode(text, key.pem, key.algorithms).decode()
+                payload = jwt.PyJWS(key.algorithms).decode(text, load(key), key.algorithms).decode()
                 return SignedJwt(text, key, msgspec.json.decode(payload, type=_StandardClaims).sub)
     except (jwt.PyJWTError, msgspec.DecodeError, UnicodeError, RecursionError):
         raise JwtRejectedError("the JWT is malformed") from None
@@ -97,7 +97,7 @@ def check_claims(signed: SignedJwt, issuer: str, settings: RoleSettings) -> dict
     try:
         claims = jwt.decode(
             signed.text,
-            signed.key.pem,
+            load(signed.key),
             signed.key.algorithms,
             options={"require": ["exp", "aud"]},
             audience=settings.audiences,
@@ -111,6 +111,8 @@ def check_claims(signed: SignedJwt, issuer: str, settings: RoleSettings) -> dict
     mismatch = find_mismatch(claims, settings.bound_claims, uses_globs=settings.uses_globs)
     if settings.subject not in ("", signed.subject):
         mismatch = "sub"
-    if mismatch is not None:
-        raise JwtRejectedError(f'the claim "{mismatch}" has no value that the role allows')
-    return claims
+    if mismatch is None:
+        return claims
+    if find_claim(claims, mismatch) is None:
+        raise JwtRejectedError(f'the claim "{mismatch}" is missing')
+    raise JwtRejectedError(f'the claim "{mismatch}" has no value and type that the role allows')

@@ -62,7 +62,7 @@ def login_command(
     """Log in with an AppRole or a JWT, and print the new token."""
     if jwt_file is not None:
         if role_id or secret_id_file:
-            raise ConfigError("--jwt_file cannot be combined with --role_id or --secret_id_file")
+            raise ConfigError("--jwt_file takes --role, and neither --role_id nor --secret_id_file")
         log_in = _prepare_jwt_login(jwt_file, role, mount or "jwt", out)
     elif role or mount:
         raise ConfigError("--role and --mount need --jwt_file. An AppRole uses --role_id")

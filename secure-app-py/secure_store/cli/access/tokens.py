@@ -207,7 +207,7 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
 
     If ACCESSOR names a static token, such as file:ops or demo:admin, only its descendants are
     revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
-    jwt:MOUNT/NAME does the same for a JWT role.
+    jwt:MOUNT/NAME does the same for a JWT role, with NAME in lowercase.
 
     Exit code 0 means that both nodes have applied the revocation. Exit code 3 means that the
     replica is unreachable and will apply it when it reconnects.
