@@ -64,7 +64,9 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
     if len(text) > MAX_JWT_CHARACTERS:
         raise JwtRejectedError(f"the JWT has more than {MAX_JWT_CHARACTERS} characters")
     try:
-        for key in _candidate_keys(jwt.get_unverified_header(text), key_set, algorithms):
+        # PyJWT would decode the other segments too, which takes longer than the verification.
+        header = jwt.get_unverified_header(text.partition(".")[0] + "..")
+        for key in _candidate_keys(header, key_set, algorithms):
             with suppress(jwt.InvalidSignatureError):  # Try the next key.
                 payload = jwt.PyJWS(key.algorithms).decode(text, load(key), key.algorithms).decode()
                 return SignedJwt(text, key, msgspec.json.decode(payload, type=_StandardClaims).sub)
