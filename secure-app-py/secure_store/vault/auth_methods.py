@@ -10,7 +10,7 @@ import msgspec
 from secure_store.api.jwt_login import registry
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
-from secure_store.core.access.policy import MAX_KEY_BYTES
+from secure_store.core.access.policy import MAX_KEY_BYTES, contains_path
 from secure_store.core.keyspace.internal_keys import APPROLES_PREFIX
 from secure_store.vault.dialect import NO_CONTENT, envelope, no_content, plugin_fields, read_body
 from secure_store.vault.fields import Description, is_default
@@ -123,7 +123,7 @@ def reject_method(request: RequestContext) -> Response:
     """Explain why a request below `auth/` is not served. This needs no token, like a login."""
     path = request.path_params["path"]
     mounts = ("approle", "token", *registry.mount_paths(request.service))
-    if any(f"{path}/".startswith(f"{mount}/") for mount in mounts):
+    if any(contains_path(mount, path) for mount in mounts):
         raise ApiError(404, f"auth/{path} is not supported by this store")
     raise _unsupported_error(path.partition("/")[0])
 

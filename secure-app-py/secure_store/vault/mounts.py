@@ -21,7 +21,7 @@ from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
-from secure_store.core.access.policy import Verb, has_irregular_segment
+from secure_store.core.access.policy import Verb, contains_path, has_irregular_segment
 from secure_store.core.keyspace.internal_keys import MOUNTS_KEY
 from secure_store.core.keyspace.plan import OperationFailedError, SetOp
 from secure_store.vault.auth_methods import visible_methods
@@ -89,11 +89,6 @@ async def _read_enabled(request: RequestContext) -> tuple[int, dict[str, str]]:
     return version, msgspec.json.decode(value, type=dict[str, str])
 
 
-def _contains(mount: str, path: str) -> bool:
-    """Return whether `path` is `mount` itself or lies below it."""
-    return f"{path}/".startswith(f"{mount}/")
-
-
 def _describe(mount: str, enabled: Mapping[str, str]) -> dict[str, object]:
     prefix = key_prefix(mount)
     return {
@@ -135,7 +130,7 @@ async def read_mount(request: RequestContext) -> Response:
     """Describe the mount that contains a path. Clients call this to detect KV version 2."""
     path = request.path_params["path"].strip("/")
     _, enabled = await _read_enabled(request)
-    mount = next((mount for mount in (ROOT_MOUNT, *enabled) if _contains(mount, path)), None)
+    mount = next((mount for mount in (ROOT_MOUNT, *enabled) if contains_path(mount, path)), None)
     # A caller that manages mounts reads their descriptions back, even without access to any key.
     if mount in enabled and not (
         _is_visible(request, mount)
@@ -187,7 +182,7 @@ async def enable_mount(request: RequestContext) -> Response:
 
     def add(enabled: Mapping[str, str]) -> Mapping[str, str]:
         for existing_mount in (ROOT_MOUNT, *RESERVED, *enabled):
-            if _contains(existing_mount, mount) or _contains(mount, existing_mount):
+            if contains_path(existing_mount, mount) or contains_path(mount, existing_mount):
                 raise ApiError(400, f"path is already in use at {existing_mount}/")
         return {**enabled, mount: body.description or ""}
 

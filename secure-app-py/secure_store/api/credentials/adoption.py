@@ -152,10 +152,7 @@ def _authorize(
     for entry in entries:
         access.require(context, "admin", entry.permission_key)
     role_sets = {token.roles for token in tokens}.union(*(entry.role_sets for entry in entries))
-    if any(
-        context.service.authorizer.would_escalate(context.principal, roles) for roles in role_sets
-    ):
-        raise access.forbidden_error(access.ESCALATION)
+    access.reject_escalation(context, role_sets)
 
 
 def _adopt_entry(

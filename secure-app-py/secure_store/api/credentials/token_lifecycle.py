@@ -78,8 +78,8 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
     principal = context.principal
     if principal.uses_left >= 0:
         raise access.forbidden_error("a token with a use limit cannot create tokens")
-    if roles != principal.roles and context.service.authorizer.would_escalate(principal, roles):
-        raise access.forbidden_error(access.ESCALATION)
+    if roles != principal.roles:
+        access.reject_escalation(context, [roles])
     ceilings = tuple(dict.fromkeys((*principal.ceilings, principal.roles)))
     if len(ceilings) > MAX_CEILINGS:
         log_limit(f"refused a token whose ancestors have more than {MAX_CEILINGS} sets of roles")

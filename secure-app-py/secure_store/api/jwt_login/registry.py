@@ -28,7 +28,7 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate_key
 from secure_store.api.service import Service
-from secure_store.core.access.policy import has_irregular_segment
+from secure_store.core.access.policy import contains_path, has_irregular_segment
 from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX
 from secure_store.core.keyspace.plan import CheckOp, DestroyOp, Op, RevokeOp, SetOp
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
@@ -139,7 +139,7 @@ async def enable(
 
     def build_ops() -> list[Op]:
         for other in ("approle", "token", *mount_paths(context.service)):
-            if f"{path}/".startswith(f"{other}/") or other.startswith(f"{path}/"):
+            if contains_path(other, path) or contains_path(path, other):
                 raise ApiError(400, f"path is already in use at {other}/")
         return [SetOp(mount.key, _encode(mount), expected=0)]
 
@@ -180,9 +180,7 @@ async def configure(context: RequestContext, mount: Mount, config: IssuerConfig)
     """Replace a mount's configuration. Raise a 400 unless the keys can be loaded now."""
     service = context.service
     ceilings = token_lifecycle.login_ceilings(context, context.principal.roles)
-    for roles in granted_role_sets(service, mount):
-        if service.authorizer.would_escalate(context.principal, roles):
-            raise access.forbidden_error(access.ESCALATION)
+    access.reject_escalation(context, granted_role_sets(service, mount))
     try:
         key_set = await issuer.load_keys(config)
     except issuer.IssuerError as e:

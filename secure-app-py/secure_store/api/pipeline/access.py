@@ -10,7 +10,7 @@ import asyncio
 import math
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from urllib.parse import parse_qsl
 
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
@@ -120,6 +120,13 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
         context.service.authorizer.log_denied(context.principal, verb, key)
         raise forbidden_error()
     context.permissions.append((verb, key))
+
+
+def reject_escalation(context: RequestContext, role_sets: Iterable[tuple[str, ...]]) -> None:
+    """Raise a 403 if any of these sets of roles allows something that the principal may not do."""
+    authorizer = context.service.authorizer
+    if any(authorizer.would_escalate(context.principal, roles) for roles in role_sets):
+        raise forbidden_error(ESCALATION)
 
 
 def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:

@@ -94,6 +94,11 @@ def has_irregular_segment(key: str) -> bool:
     return not {"", "."}.isdisjoint(key.split("/"))
 
 
+def contains_path(folder: str, path: str) -> bool:
+    """Return whether `path` is `folder` itself or is below it."""
+    return f"{path}/".startswith(f"{folder}/")
+
+
 def check_pattern(pattern: str) -> None:
     """Raise `PolicyError` unless `pattern` is a valid path with correctly placed wildcards."""
     check_path(pattern, "pattern")
