@@ -205,7 +205,6 @@ nav:
       - Contributing: CONTRIBUTING.md
       - Security policy: SECURITY.md
 
-# Notes for contributors and on directories, which other pages link to.
+# Notes for contributors, which other pages link to.
 not_in_nav: |
   tests/
-  /deploy/README.md
