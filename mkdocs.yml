@@ -30,6 +30,7 @@ validation:
 
 markdown_extensions:
   - attr_list
+  - sane_lists # Keeps the numbers of steps that code blocks separate.
   - tables
   - pymdownx.highlight
   - pymdownx.magiclink
