@@ -70,8 +70,25 @@ def format_number(value: float) -> str:
 
 def format_spread(values: Sequence[float], show: Callable[[float], str] = format_number) -> str:
     """Format the median, and the range if there are several values."""
-    median = show(statistics.median(values))
-    return f"{median} ({show(min(values))}–{show(max(values))})" if len(values) > 1 else median
+    return show(statistics.median(values)) + _format_range(values, show)
+
+
+def _format_range(values: Sequence[float], show: Callable[[float], str]) -> str:
+    return f" ({show(min(values))}–{show(max(values))})" if len(values) > 1 else ""
+
+
+def _format_ratio(rates: Sequence[float], baseline_rates: Sequence[float]) -> str:
+    """Format the ratio of the medians, and the range of the runs' ratios.
+
+    The median of the runs' ratios could contradict the two rates that the same row shows.
+    """
+
+    def divide(rate: float, baseline_rate: float) -> float:
+        return rate / baseline_rate if baseline_rate else math.inf
+
+    show = "{:.2f}".format
+    ratio = divide(statistics.median(rates), statistics.median(baseline_rates))
+    return show(ratio) + _format_range(list(map(divide, rates, baseline_rates)), show)
 
 
 def format_comparison(*runs: Sequence[Sample]) -> list[str]:
@@ -82,10 +99,10 @@ def format_comparison(*runs: Sequence[Sample]) -> list[str]:
         values = (statistics.median(map(figure, side)) for side in sides)
         return " / ".join(format_number(value) if value else NO_VALUE for value in values)
 
-    ratios = [run[0].rate / run[-1].rate if run[-1].rate else math.inf for run in runs]
+    rates = [[sample.rate for sample in side] for side in sides]
     return [
-        " / ".join(format_spread([sample.rate for sample in side]) for side in sides),
-        format_spread(ratios, "{:.2f}".format) if len(sides) > 1 else NO_VALUE,
+        " / ".join(map(format_spread, rates)),
+        _format_ratio(*rates) if len(sides) > 1 else NO_VALUE,
         join(lambda sample: percentile(sample.latencies_s, 99) * 1e3),
         join(lambda sample: sample.client_cpu_s / len(sample.latencies_s) * 1e6),
         join(lambda sample: sample.server_cpu_s / len(sample.latencies_s) * 1e6),

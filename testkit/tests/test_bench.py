@@ -125,6 +125,15 @@ def test_several_runs_give_medians_and_ranges():
     assert (rates, ratios) == ("200 (100–900) / 100 (50–200)", "2.00 (1.00–9.00)")
 
 
+def test_ratio_agrees_with_the_rates_of_its_row():
+    runs = [
+        [Sample(array("d", [0.001] * rate), elapsed_s=1) for rate in rates]
+        for rates in ((360, 400), (480, 500), (490, 350))
+    ]
+    rates, ratios, *_ = report.format_comparison(*runs)
+    assert (rates, ratios) == ("480 (360–490) / 400 (350–500)", "1.20 (0.90–1.40)")
+
+
 def test_percentile():
     assert [percentile(range(200, 0, -1), percent) for percent in (50, 99, 100)] == [100, 198, 200]
 
