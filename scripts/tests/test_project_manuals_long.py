@@ -76,7 +76,8 @@ def test_http_server_benchmark(checkout):
 
 
 def test_benchmark_harness(checkout):
-    line, release_line = shell_lines("docs/speed.md")
+    (line,) = shell_lines("docs/speed.md", "Running the benchmarks")
+    (release_line,) = shell_lines("docs/speed.md", "Comparing with an earlier release")
     assert "Lock and release" in checkout.shell(f"{line} --seconds 0.2")
     history = f'GIT_DIR="$(git -C "{ROOT}" rev-parse --absolute-git-dir)"'  # The copy has none.
     assert "full queue" in checkout.shell(f"{history} {release_line} --seconds 0.2 --rounds 1")

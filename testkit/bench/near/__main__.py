@@ -1,6 +1,6 @@
 """Compare the near cache with Redis, and measure how workers that come and go delay writes.
 
-cache-py/docs/speed.md describes the method.
+docs/speed.md describes the method.
 """
 
 from __future__ import annotations

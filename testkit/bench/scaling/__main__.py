@@ -1,7 +1,13 @@
 """Show how the cost of the queue and the cache depends on the number of nodes.
 
 `counts` counts traffic and syncs in the simulation. `cpu` measures real processes, on Linux.
-docs/sizing.md describes the method.
+docs/sizing.md describes the method. Values have 256 bytes, and there are 64 callers for each node.
+
+In the `cpu` table, the figures in parentheses exclude the idle cost. "New clients" shows the first
+three writes of each caller, and the other columns use open connections. The row with several
+clusters of 3 runs as many processes as the largest cluster, so it shows the cost of sharing the
+machine. The last column is the rate at which the node with the most replicas would use a whole
+core, with evenly used queues or keys. It is meaningful only if each node had its own core.
 """
 
 from __future__ import annotations
