@@ -24,6 +24,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
 from websockets.frames import CloseCode
@@ -77,20 +78,18 @@ class RoutedSubscription(Protocol):
         """End the subscription with an error."""
 
 
+@dataclass(slots=True, eq=False)
 class _Route:
     """The way to one partition."""
 
-    __slots__ = ("avoided", "link", "open_link", "partition", "subscriptions", "waiting")
-
-    def __init__(self, partition: int) -> None:
-        self.partition = partition
-        self.link: Link | None = None
-        self.open_link: Link | None = None
-        """The same as `link` if a new request may be sent on it immediately, or else None."""
-        self.waiting: deque[PendingRequest] = deque()
-        self.subscriptions: list[RoutedSubscription] = []
-        self.avoided: dict[Link, float] = {}
-        """The time until which each link that recently responded with 503 is avoided."""
+    partition: int
+    link: Link | None = None
+    open_link: Link | None = None
+    """The same as `link` if a new request may be sent on it immediately, or else None."""
+    waiting: deque[PendingRequest] = field(default_factory=deque)
+    subscriptions: list[RoutedSubscription] = field(default_factory=list)
+    avoided: dict[Link, float] = field(default_factory=dict)
+    """The time until which each link that recently responded with 503 is avoided."""
 
 
 class StreamConnection:

@@ -1,73 +1,40 @@
 """Per-key, per-call and per-home state of the cache controller."""
 
+from dataclasses import dataclass, field
+
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record, WriteId
 
 NEVER = float("inf")
 
 
+@dataclass(slots=True, eq=False)
 class ClientCall:
     """A client's read (`operation` is None) or write, from its submission until its response."""
 
-    __slots__ = (
-        "deadline_ms",
-        "done",
-        "idempotency_key",
-        "key",
-        "missed",
-        "operation",
-        "operation_id",
-        "sent",
-        "submitted_ms",
-        "token",
-        "write_id",
-    )
-
-    def __init__(
-        self,
-        token: int,
-        key: str,
-        operation: Operation | None,
-        operation_id: int,
-        submitted_ms: float,
-        deadline_ms: float,
-        idempotency_key: IdempotencyKey | None = None,
-        write_id: WriteId | None = None,
-    ) -> None:
-        self.token = token  # Identifies the response. Tokens increase in order of submission.
-        self.key = key
-        self.operation = operation
-        self.operation_id = operation_id  # Stays the same when the write is resubmitted.
-        self.submitted_ms = submitted_ms
-        self.deadline_ms = deadline_ms
-        self.idempotency_key = idempotency_key  # If set, only the home can detect a retry.
-        self.write_id = write_id
-        self.missed = False  # The call had to wait for a message, so it counts as a miss.
-        self.sent = False  # The home may have received the write, so a timeout is not definite.
-        self.done = False  # The call has its response, and must not get another one.
+    token: int  # Identifies the response. Tokens increase in order of submission.
+    key: str
+    operation: Operation | None
+    operation_id: int  # Stays the same when the write is resubmitted.
+    submitted_ms: float
+    deadline_ms: float
+    idempotency_key: IdempotencyKey | None = None  # If set, only the home can detect a retry.
+    write_id: WriteId | None = None
+    missed: bool = False  # The call had to wait for a message, so it counts as a miss.
+    sent: bool = False  # The home may have received the write, so a timeout is not definite.
+    done: bool = False  # The call has its response, and must not get another one.
 
 
+@dataclass(slots=True, eq=False)
 class HomeRequest:
     """A request to the home for a read (GetS) or a write (GetM). A line has at most one."""
 
-    __slots__ = (
-        "call",
-        "cutoff_token",
-        "first_sent_ms",
-        "first_token",
-        "id",
-        "invalidated_sequence",
-    )
-
-    def __init__(
-        self, id: int, call: ClientCall | None, first_sent_ms: float, first_token: int
-    ) -> None:
-        self.id = id
-        self.call = call  # The write that a GetM carries.
-        self.first_sent_ms = first_sent_ms  # The lease starts here, even if the request is resent.
-        self.first_token = first_token  # Calls with lower tokens predate the request.
-        self.invalidated_sequence = 0  # Grants up to this number are revoked. 0 for none.
-        self.cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
+    id: int
+    call: ClientCall | None  # The write that a GetM carries.
+    first_sent_ms: float  # The lease starts here, even if the request is resent.
+    first_token: int  # Calls with lower tokens predate the request.
+    invalidated_sequence: int = 0  # Grants up to this number are revoked. 0 for none.
+    cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
 class PendingWrite:
@@ -91,25 +58,17 @@ class PendingWrite:
         self.dependents: list[tuple[ClientCall, Outcome]] = []
 
 
+@dataclass(slots=True, eq=False)
 class Session:
     """The lease shared by all copies from one home. A single `Renew` message extends it."""
 
-    __slots__ = (
-        "epoch",
-        "line_count",
-        "renew_sent_ms",
-        "renewals_in_flight",
-        "until_ms",
-        "waiting",
-    )
-
-    def __init__(self, epoch: int) -> None:
-        self.epoch = epoch  # The home's epoch. A restart of the home starts a new session.
-        self.until_ms = 0.0  # The end of the renewed lease, or 0 before the first renewal.
-        self.line_count = 0  # Number of cached lines that share this lease.
-        self.renewals_in_flight: dict[int, float] = {}  # Request ID -> send time.
-        self.renew_sent_ms = -NEVER  # When the latest `Renew` was sent, if there was one.
-        self.waiting: dict[str, None] = {}  # Keys whose calls are waiting for a renewal.
+    epoch: int  # The home's epoch. A restart of the home starts a new session.
+    until_ms: float = 0.0  # The end of the renewed lease, or 0 before the first renewal.
+    line_count: int = 0  # Number of cached lines that share this lease.
+    renewals_in_flight: dict[int, float] = field(default_factory=dict)  # Request ID -> send time.
+    renew_sent_ms: float = -NEVER  # When the latest `Renew` was sent, if there was one.
+    # Keys whose calls are waiting for a renewal.
+    waiting: dict[str, None] = field(default_factory=dict)
 
 
 class Line:

@@ -1,36 +1,32 @@
 """The directory's state for a key that is cached or being requested."""
 
+from dataclasses import dataclass
+
 from mesi_cache.core.directory.table import State
 from mesi_cache.core.messages import GetM, GetS
 from mesi_cache.core.records import ABSENT, Outcome, Record
 
 
+@dataclass(slots=True, eq=False)
 class Copy:
     """The home's record of the latest copy that it granted to one member."""
 
-    __slots__ = ("epoch", "request_id", "sequence", "state", "until_ms")
-
-    def __init__(
-        self, sequence: int, until_ms: float, epoch: int, request_id: int, state: str
-    ) -> None:
-        self.sequence = sequence
-        self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
-        self.epoch = epoch  # The holder's epoch. The copy is gone once that has changed.
-        self.request_id = request_id  # The request that was granted.
-        self.state = state  # The granted state: S, E or M.
+    sequence: int
+    until_ms: float  # End of the grant's lease. A renewal may extend it.
+    epoch: int  # The holder's epoch. The copy is gone once that has changed.
+    request_id: int  # The request that was granted.
+    state: str  # The granted state: S, E or M.
 
 
+@dataclass(slots=True, eq=False)
 class QueuedRequest:
     """A request for a read (GetS) or a write (GetM) that is queued or in progress."""
 
-    __slots__ = ("epoch", "message", "result", "source")
-
-    def __init__(self, source: str, epoch: int, message: GetS | GetM) -> None:
-        self.source = source
-        self.epoch = epoch
-        self.message = message
-        # Set when a GetM is evaluated: the outcome, and the new record (None if unchanged).
-        self.result: tuple[Outcome, Record | None] | None = None
+    source: str
+    epoch: int
+    message: GetS | GetM
+    # Set when a GetM is evaluated: the outcome, and the new record (None if unchanged).
+    result: tuple[Outcome, Record | None] | None = None
 
 
 class DirectoryEntry:

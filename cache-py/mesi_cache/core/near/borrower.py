@@ -13,6 +13,7 @@ of transferring the value twice.
 """
 
 from collections import OrderedDict
+from dataclasses import dataclass, field
 
 from mesi_cache.core.cache.line import NEVER
 from mesi_cache.core.cache.requester import usable_ms
@@ -38,19 +39,18 @@ MAX_CREDIT = 8.0
 REVOCATION_COST = 1.25
 
 
+@dataclass(slots=True, eq=False)
 class HomeSession:
     """The client's record of one connection to a home. The caller sends and empties `outbox`."""
 
-    __slots__ = ("confirmed_ms", "hits", "is_ended", "keys", "outbox", "until_ms", "used_keys")
-
-    def __init__(self) -> None:
-        self.outbox: list[ToLender] = []
-        self.is_ended = False
-        self.until_ms = -NEVER  # The end of the lease. There is none at first and after the end.
-        self.confirmed_ms = 0.0  # When the latest `Keepalive` that got a `Lease` was sent.
-        self.keys: dict[str, None] = {}  # The keys whose copies came from this session.
-        self.hits = 0  # This and `used_keys` cover the time since the latest `Keepalive`.
-        self.used_keys: dict[str, None] = {}
+    outbox: list[ToLender] = field(default_factory=list)
+    is_ended: bool = False
+    until_ms: float = -NEVER  # The end of the lease. There is none at first and after the end.
+    confirmed_ms: float = 0.0  # When the latest `Keepalive` that got a `Lease` was sent.
+    # The keys whose copies came from this session.
+    keys: dict[str, None] = field(default_factory=dict)
+    hits: int = 0  # This and `used_keys` cover the time since the latest `Keepalive`.
+    used_keys: dict[str, None] = field(default_factory=dict)
 
 
 class NearCopy:

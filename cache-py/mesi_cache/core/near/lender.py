@@ -15,6 +15,7 @@ grants no member lease, and reports no term in its heartbeats.
 """
 
 from collections import OrderedDict
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from mesi_cache.core.counters import Counters
@@ -42,18 +43,18 @@ MAX_COPIES = 1_000_000
 CLEANUP_BATCH = 500  # Copies of ended sessions to remove per tick, so that no request waits long.
 
 
+@dataclass(slots=True, eq=False)
 class ClientSession:
     """The home's record of one client's connection. It outlives a connection that breaks."""
 
-    __slots__ = ("account", "id", "keys", "renewed_ms", "revoked", "until_ms")
-
-    def __init__(self, id: int, account: str, until_ms: float) -> None:
-        self.id = id
-        self.account = account  # See `delay_budget.py`.
-        self.until_ms = until_ms  # The client serves no copy after this time. It never decreases.
-        self.renewed_ms = 0.0  # When the latest `Lease` was sent. A client requests one first.
-        self.keys: dict[str, None] = {}  # Exactly the keys whose loans list this session as holder.
-        self.revoked: dict[str, float] = {}  # Unreleased key -> time of its `Revoke`, oldest first.
+    id: int
+    account: str  # See `delay_budget.py`.
+    until_ms: float  # The client serves no copy after this time. It never decreases.
+    renewed_ms: float = 0.0  # When the latest `Lease` was sent. A client requests one first.
+    # Exactly the keys whose loans list this session as holder.
+    keys: dict[str, None] = field(default_factory=dict)
+    # Unreleased key -> time of its `Revoke`, oldest first.
+    revoked: dict[str, float] = field(default_factory=dict)
 
 
 class LoanState(Enum):
@@ -65,20 +66,16 @@ class LoanState(Enum):
     EVICTED = auto()  # The value is being revoked to make room, and is not requested again.
 
 
+@dataclass(slots=True, eq=False)
 class Loan:
     """One shared copy from the directory, and the clients that hold or await its value."""
 
-    __slots__ = ("holders", "record", "request_id", "requested_ms", "state", "waiting")
-
-    def __init__(
-        self, request_id: int, requested_ms: float, waiting: dict[int, ClientSession]
-    ) -> None:
-        self.state = LoanState.REQUESTED
-        self.request_id = request_id  # A grant for any other request is obsolete.
-        self.requested_ms = requested_ms
-        self.record: Record = ABSENT  # The granted record, once there is one.
-        self.holders: dict[int, ClientSession] = {}
-        self.waiting = waiting  # The sessions that get the next granted value.
+    request_id: int  # A grant for any other request is obsolete.
+    requested_ms: float
+    waiting: dict[int, ClientSession]  # The sessions that get the next granted value.
+    state: LoanState = LoanState.REQUESTED
+    record: Record = ABSENT  # The granted record, once there is one.
+    holders: dict[int, ClientSession] = field(default_factory=dict)
 
 
 class Lender:

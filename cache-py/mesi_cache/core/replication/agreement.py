@@ -5,6 +5,8 @@ Agreement never depends on time. It only decides what the next view is. `leases.
 that view takes effect.
 """
 
+from dataclasses import dataclass, field
+
 from msgspec.structs import replace
 
 from mesi_cache.core.membership.members import Members
@@ -25,16 +27,16 @@ from mesi_cache.core.step import Step
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 
+@dataclass(slots=True, eq=False)
 class _Round:
     """One attempt of this member to get a view chosen."""
 
-    def __init__(self, ballot: Ballot, view: View, resend_at_ms: float) -> None:
-        self.ballot = ballot
-        self.view = view  # The own proposal, until a promise reports an accepted one.
-        self.view_ballot = NO_BALLOT  # The ballot under which `view` was accepted before.
-        self.is_accepting = False  # False in phase 1, and true in phase 2.
-        self.voters: set[str] = set()  # The members that have responded in this phase.
-        self.resend_at_ms = resend_at_ms
+    ballot: Ballot
+    view: View  # The own proposal, until a promise reports an accepted one.
+    resend_at_ms: float
+    view_ballot: Ballot = NO_BALLOT  # The ballot under which `view` was accepted before.
+    is_accepting: bool = False  # False in phase 1, and true in phase 2.
+    voters: set[str] = field(default_factory=set)  # The members that have responded in this phase.
 
 
 class Agreement:

@@ -14,6 +14,7 @@ time. A home stops waiting for a follower only when a new view excludes that mem
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 
 from mesi_cache.core.messages import CLIENTS, Grant, Message, OwnerWriteAck, Replicate
 from mesi_cache.core.records import LogEntry
@@ -47,16 +48,14 @@ class _Batch:
         self.forwarded = []
 
 
+@dataclass(slots=True, eq=False)
 class _Stream:
     """The batches that one follower has not confirmed yet."""
 
-    __slots__ = ("batches", "resend_at_ms", "resent_index")
-
-    def __init__(self) -> None:
-        # Each batch, oldest first, with those of its entries that the follower must still get.
-        self.batches: deque[tuple[_Batch, list[LogEntry]]] = deque()
-        self.resend_at_ms = NEVER  # `NEVER` exactly while there is no batch.
-        self.resent_index = 0  # Where a resend was cut short, or 0.
+    # Each batch, oldest first, with those of its entries that the follower must still get.
+    batches: deque[tuple[_Batch, list[LogEntry]]] = field(default_factory=deque)
+    resend_at_ms: float = NEVER  # `NEVER` exactly while there is no batch.
+    resent_index: int = 0  # Where a resend was cut short, or 0.
 
 
 class LogShipper:

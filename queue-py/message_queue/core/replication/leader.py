@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
+from dataclasses import dataclass
 
 from message_queue.core.messages import (
     Ack,
@@ -66,29 +67,27 @@ It must exceed the time that the leader needs to send the responses of a large b
 """
 
 
+@dataclass(slots=True, eq=False)
 class Progress:
     """The leader's view of one follower's replication progress."""
 
-    __slots__ = ("last_request_ms", "match", "renewed_ms", "sent")
+    last_request_ms: int
+    """When the resend timer was last restarted."""
+    renewed_ms: int
+    """The start of the follower's lease: when the last request that it confirmed was sent."""
+    match: int = -1
+    """Records 1 to `match` are durable on the follower.
 
-    def __init__(self, last_request_ms: int, renewed_ms: int) -> None:
-        self.match = -1
-        """Records 1 to `match` are durable on the follower.
+    0 means only the seal, and -1 means that the seal is not confirmed. It never exceeds
+    `Leadership.last`. It only grows, except that it returns to -1 if the follower reports that
+    it has lost the seal.
+    """
+    sent: int = 0
+    """The last sequence number that was sent to the follower, or covered by a seal sent to it.
 
-        0 means only the seal, and -1 means that the seal is not confirmed. It never exceeds
-        `Leadership.last`. It only grows, except that it returns to -1 if the follower reports that
-        it has lost the seal.
-        """
-        self.sent = 0
-        """The last sequence number that was sent to the follower, or covered by a seal sent to it.
-
-        It is at least `match`, and falls back to `match` to resend after a timeout or a gap. A new
-        batch is sent immediately only if it directly follows `sent`.
-        """
-        self.last_request_ms = last_request_ms
-        """When the resend timer was last restarted."""
-        self.renewed_ms = renewed_ms
-        """The start of the follower's lease: when the last request that it confirmed was sent."""
+    It is at least `match`, and falls back to `match` to resend after a timeout or a gap. A new
+    batch is sent immediately only if it directly follows `sent`.
+    """
 
 
 class Leadership:
