@@ -9,6 +9,8 @@ from mesi_cache.core.records import LogEntry, Outcome
 from mesi_cache.core.replication.messages import CopyPage, CopyRequest
 from mesi_cache.core.replication.state import ViewState
 
+NEVER = float("inf")  # The time of a deadline or timer that is not set.
+
 
 class Found(msgspec.Struct, frozen=True):
     """The response to a read of an existing key. `hit` is true if no message was needed."""

@@ -4,8 +4,7 @@ from dataclasses import dataclass, field
 
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record, WriteId
-
-NEVER = float("inf")
+from mesi_cache.core.step import NEVER
 
 
 @dataclass(slots=True, eq=False)

@@ -7,7 +7,7 @@
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
-from mesi_cache.core.cache.line import NEVER, ClientCall, HomeRequest, Line, PendingWrite, Session
+from mesi_cache.core.cache.line import ClientCall, HomeRequest, Line, PendingWrite, Session
 from mesi_cache.core.cache.slots import Slots, create_slots
 from mesi_cache.core.cache.table import READABLE, TABLE, Action, Event, State
 from mesi_cache.core.counters import Counters
@@ -27,7 +27,7 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import ABSENT, Outcome, Record
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Found, Missing, Step, Transition, Unavailable, WriteResult
+from mesi_cache.core.step import NEVER, Found, Missing, Step, Transition, Unavailable, WriteResult
 
 
 def usable_ms(duration_ms: float) -> float:

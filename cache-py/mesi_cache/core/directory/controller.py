@@ -62,11 +62,9 @@ from mesi_cache.core.records import (
 )
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Step
+from mesi_cache.core.step import NEVER, Step
 from mesi_cache.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
-
-NEVER = float("inf")
 
 
 class Directory:

@@ -46,9 +46,7 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.outcome_pages import OutcomeTransfers
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.step import Step
-
-NEVER = float("inf")
+from mesi_cache.core.step import NEVER, Step
 
 # The result of a join or leave request. "begun": the change has started. "done": there is nothing
 # to change. "busy": another change is in progress. "elsewhere": another member is the coordinator.

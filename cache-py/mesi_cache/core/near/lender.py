@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from mesi_cache.core.counters import Counters
-from mesi_cache.core.directory.controller import NEVER, Directory
+from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.messages import CLIENTS, GetS, Grant, Inv, Message, NoData
 from mesi_cache.core.near.delay_budget import FREE_DELAY_MS, DelayBudget
 from mesi_cache.core.near.messages import (
@@ -34,7 +34,7 @@ from mesi_cache.core.near.messages import (
 )
 from mesi_cache.core.records import ABSENT, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Step
+from mesi_cache.core.step import NEVER, Step
 
 MAX_SESSIONS = 2_000
 MAX_LOANS = 100_000

@@ -7,7 +7,8 @@ each vote, lasts at least as long as storing that vote did, and doubles with eac
 The first round of a failover starts without a pause.
 """
 
-NEVER = float("inf")
+from mesi_cache.core.step import NEVER
+
 MAX_DOUBLINGS = 5  # The resulting maximum also applies after a very slow save.
 
 

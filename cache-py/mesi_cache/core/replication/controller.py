@@ -59,9 +59,8 @@ from mesi_cache.core.replication.state import LossKind, ViewState
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View, ViewPlacement, first_view
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Step
+from mesi_cache.core.step import NEVER, Step
 
-NEVER = float("inf")
 NO_TERM = -1
 COPY_RESEND_FACTOR = 3  # Reading a page takes longer than responding to other messages.
 NO_MAJORITY = "This node cannot reach a majority of the members"

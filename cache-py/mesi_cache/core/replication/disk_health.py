@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from mesi_cache.core.replication.messages import DiskStatus
+from mesi_cache.core.step import NEVER
 
-NEVER = float("inf")
 SLOW_SYNC_MS = 400  # A member that reports this much makes its peers measure their own disks.
 STALLED_SYNC_MS = 800
 OUTLIER_FACTOR = 4  # How much slower than its peers' disks a disk must be.

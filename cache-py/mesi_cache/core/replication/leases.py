@@ -16,9 +16,7 @@ from collections.abc import Sequence
 
 from mesi_cache.core.cache.requester import usable_ms
 from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
-from mesi_cache.core.step import Step
-
-NEVER = float("inf")
+from mesi_cache.core.step import NEVER, Step
 
 
 class MemberLeases:

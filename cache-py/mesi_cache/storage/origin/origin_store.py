@@ -31,6 +31,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -66,7 +67,6 @@ LATE_WRITE_WINDOW_MS = 300_000
 BACKOFF_RANGE_MS = (1_000, 60_000)
 MAX_LAG_S = 5.0  # A write-through request times out before this much time has passed.
 SLOW_FAILURE_S = 1.0  # After a failure this slow, reads fail immediately for the same duration.
-INFINITE = float("inf")
 ABSENT_DIGEST = b""  # Stands for an absent value in sets of digests.
 
 Values = Mapping[str, OriginValue | StoreUnavailableError | None]
@@ -436,7 +436,7 @@ class OriginStore(FileStore):
         record = write.record
         sent = tuple(attempt for attempt in write.sent if attempt[1] > now_ms)
         retain_ms = 0.0 if _is_expiry(record) else self._retain_ms
-        if write.accepted and retain_ms < INFINITE:
+        if write.accepted and retain_ms < math.inf:
             retain_ms = 0.0  # The loss window has passed, and the origin still has the value.
         if not sent and not retain_ms:
             value_digest = digest(record.value)
@@ -451,7 +451,7 @@ class OriginStore(FileStore):
         retry_at_ms = (
             now_ms + _backoff_ms(attempts) if sent else NEVER_MS + (result.marker or now_ms)
         )
-        if retain_ms < INFINITE:
+        if retain_ms < math.inf:
             retry_at_ms = max(retry_at_ms if sent else 0, now_ms + int(retain_ms))
         result.pending.append((key, PendingWriteBack(record, True, attempts, retry_at_ms, sent)))
 

@@ -11,6 +11,7 @@ home stores after its writes, so that it can detect when Redis has lost them.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -39,7 +40,6 @@ STARTUP_TIMEOUT_S = 0.5  # For the check at startup. An unreachable server is ch
 SCAN_COUNT = 1_000
 HOMES_KEY = RESERVED_PREFIX + "homes"  # A hash that maps each registered home to its marker.
 EVERYSEC_SYNC_MS = 5_000.0  # With `appendfsync everysec`, older writes are on disk.
-INFINITE = float("inf")
 _SETTINGS = ("appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy")
 
 
@@ -59,7 +59,7 @@ class RedisOrigin:
         except ImportError:
             raise ConfigError("--store: Redis requires redis-py: pip install redis") from None
         self.warnings: Sequence[str] = ()
-        self.loss_window_ms = INFINITE
+        self.loss_window_ms = math.inf
         self._max_bytes = readable_bytes(max_bytes)
         self._failure_types = (self._errors.RedisError, OSError, TimeoutError)
         parts = urlsplit(url)
@@ -317,22 +317,22 @@ def _assess_durability(description: str, settings: Mapping[str, str]) -> tuple[l
     """Return warnings about `settings`, and how long an accepted write can still be lost."""
     if not settings:
         warning = f"{description} does not reveal its settings, so its durability is unknown"
-        return [warning], INFINITE
+        return [warning], math.inf
     warnings, loss_window_ms = [], 0.0
     policy = settings.get("maxmemory-policy", "noeviction")
     if settings.get("maxmemory", "0") != "0" and policy != "noeviction":
         warnings.append(
             f"{description} evicts acknowledged values when it is full (maxmemory-policy {policy})"
         )
-        loss_window_ms = INFINITE
+        loss_window_ms = math.inf
     if settings.get("appendonly") != "yes":
         scope = "writes since its last snapshot" if settings.get("save") else "all writes"
         warnings.append(f"{description} loses {scope} when it stops (appendonly no)")
-        loss_window_ms = INFINITE
+        loss_window_ms = math.inf
     elif settings.get("appendfsync") != "always":
         loss_window_ms = max(
             loss_window_ms,
-            EVERYSEC_SYNC_MS if settings.get("appendfsync") == "everysec" else INFINITE,
+            EVERYSEC_SYNC_MS if settings.get("appendfsync") == "everysec" else math.inf,
         )
         if settings.get("appendfsync") == "no":
             warnings.append(f"{description} does not sync its append-only file (appendfsync no)")
