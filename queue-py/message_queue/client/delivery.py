@@ -142,7 +142,10 @@ class Delivery:
         """The monotonic time until which the lease is known to be valid."""
         self.worker: object = None
         """The task or thread that is inside the message's `async with` or `with` block."""
-        self.settled = self.lost = False
+        self.settled = False
+        """Whether an ack, nack or release has been started."""
+        self.lost = False
+        """Whether the lease was lost."""
         self._subscription = subscription
         self._batch = batch
         self._is_confirmed = fields.receipt.endswith(".1")

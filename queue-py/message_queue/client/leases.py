@@ -26,9 +26,10 @@ from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from message_queue.client.connection import StreamConnection
+from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
 from message_queue.clock import monotonic_ms
 from message_queue.vendor.nodekit.client.runtime import forking
@@ -49,22 +50,6 @@ SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be released at shutdown."""
 _EXIT_POLL_INTERVAL_S = 0.005
-
-
-class LeasedMessage(Protocol):
-    """The attributes of `Delivery` that the lease keeper uses."""
-
-    id: str
-    partition: int
-    receipt: str
-    visibility_ms: int
-    """The duration of the lease."""
-    leased_until_ms: int
-    """The monotonic time until which the lease is known to be valid."""
-    lost: bool
-    """Whether the lease was lost."""
-    settled: bool
-    """Whether an ack, nack or release has been started."""
 
 
 @dataclass(slots=True, eq=False)
@@ -100,7 +85,7 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        held: Mapping[str, LeasedMessage],
+        held: Mapping[str, Delivery],
         consumers: Collection[Consumer],
         settings: Settings,
         disconnect: Callable[[], None],
@@ -124,7 +109,7 @@ class LeaseKeeper:
         self._to_settle: deque[tuple[str, int, str, str]] = deque()
         """The (op, partition, message ID, receipt) of each unsent ack, nack or release."""
         self._tasks: set[asyncio.Task[object]] = set()
-        self._extending: set[LeasedMessage] = set()
+        self._extending: set[Delivery] = set()
         self._poll_interval_s = MAX_POLL_INTERVAL_S
         self._stopping = self._closed = False
         self._ended: asyncio.Future[None] = self._client_loop.create_future()
@@ -255,7 +240,7 @@ class LeaseKeeper:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _extend(self, message: LeasedMessage) -> None:
+    async def _extend(self, message: Delivery) -> None:
         """Extend one lease, or mark the message as lost if the server rejects its receipt."""
         receipt, visibility_ms = message.receipt, message.visibility_ms
         requested_ms = monotonic_ms()
