@@ -298,14 +298,28 @@ class Store(Protocol):
         """Close files. Call this after the event loop has stopped using the store."""
 
 
-class MemoryStore:
-    """A `Store` that keeps its data only in memory."""
+class LocalStore:
+    """The part of the `Store` interface that is constant for a store without an origin."""
 
     outage_reason = ""
     pending_count = 0
     is_lagging = False
     needs_save = False
     warnings: Sequence[str] = ()
+
+    def check_listable(self) -> None:
+        """Do nothing, because the store can list its keys."""
+
+    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
+        """Return no keys, because there is no origin."""
+        return [], None
+
+    async def stop(self) -> None:
+        """Do nothing, because there are no connections."""
+
+
+class MemoryStore(LocalStore):
+    """A `Store` that keeps its data only in memory."""
 
     def __init__(self, cluster_ms: TimeSource = unix_ms) -> None:
         self._cluster_ms = cluster_ms
@@ -377,16 +391,9 @@ class MemoryStore:
         """Return whether there is a record or a tombstone for `key`."""
         return key in self._records
 
-    def check_listable(self) -> None:
-        """Do nothing, because the store can list its keys."""
-
     async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
         return await first_keys(self._records, prefix, after, limit)
-
-    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
-        """Return no keys, because there is no origin."""
-        return [], None
 
     async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
@@ -455,9 +462,6 @@ class MemoryStore:
         self._tombstones.pop(key, None)
         self._last_uses.pop(key, None)
         self._floors[bucket(key)] = max(self._floors.get(bucket(key), 0), version)
-
-    async def stop(self) -> None:
-        """Do nothing, because there are no connections."""
 
     def read_saved_state(self) -> RestoredState:
         """Return an empty state, because nothing survives a restart."""

@@ -22,6 +22,7 @@ from mesi_cache.storage.store import (
     KeySelector,
     LastUses,
     LoadResult,
+    LocalStore,
     RestoredState,
     SaveBatch,
     SizeChange,
@@ -115,16 +116,9 @@ class FileStore:
         """Return whether there is a record or a tombstone for `key`."""
         return await self._read(self.file.has, key)
 
-    def check_listable(self) -> None:
-        """Do nothing, because the file can list its keys."""
-
     async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
         return await self._read(self.file.list_keys, prefix, after, limit)
-
-    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
-        """Return no keys. A store with an origin overrides this."""
-        return [], None
 
     async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
@@ -168,9 +162,6 @@ class FileStore:
         """Raise the version floor, so that keys without a record get versions above `version`."""
         await self._write(self.file.set_version_floor, version)
 
-    async def stop(self) -> None:
-        """Do nothing, because there are no network connections."""
-
     def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
         return self.file.read_saved_state()
@@ -180,14 +171,8 @@ class FileStore:
         self.file.close()
 
 
-class SqliteStore(FileStore):
+class SqliteStore(FileStore, LocalStore):
     """A `Store` that keeps all of its data in the node's own SQLite file."""
-
-    outage_reason = ""
-    pending_count = 0
-    is_lagging = False
-    needs_save = False
-    warnings: Sequence[str] = ()
 
     async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`, with an error for each one that is damaged."""
