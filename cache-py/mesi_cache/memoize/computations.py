@@ -103,9 +103,9 @@ class Computations:
     that token may therefore use the computation's result.
     """
 
-    def __init__(self, cache: WatchableCache, breaker: CircuitBreaker) -> None:
+    def __init__(self, cache: WatchableCache) -> None:
         self._cache = cache
-        self._breaker = breaker
+        self.breaker = CircuitBreaker(cache)
         self._token_prefix = secrets.token_hex(8)
         self._token_numbers = count()
         self._running: dict[str, asyncio.Task[bytes]] = {}  # By token.
@@ -151,7 +151,7 @@ class Computations:
         deadline_s = loop.time() + NESTED_WAIT_S
         while True:
             found, generation = await asyncio.gather(
-                self._breaker.read(key), self._read_generation(function)
+                self.breaker.read(key), self._read_generation(function)
             )
             token = _claim_token(found, generation)
             if token is None and found is not None and found.value != unusable:
@@ -183,7 +183,7 @@ class Computations:
         if not function.ttl_ms or ttl_ms > MAX_TTL_S * 1000:
             ttl_ms = 0
         while True:
-            found = await self._breaker.read(key)
+            found = await self.breaker.read(key)
             if found is None:
                 # A counter would restart after an eviction, and so revive invalidated results.
                 operation = Cas(0, b"%d" % secrets.randbits(53), ttl_ms)
@@ -191,7 +191,7 @@ class Computations:
                 operation = Cas(found.version, found.value, ttl_ms)
             else:
                 return found.value.decode()
-            if (await self._breaker.change(key, operation)).status == "done":
+            if (await self.breaker.change(key, operation)).status == "done":
                 return operation.value.decode()
 
     def _start_claim(self, call: _Call, version: int) -> asyncio.Task[asyncio.Task[bytes] | None]:
@@ -259,7 +259,7 @@ class Computations:
 
     async def _replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
         """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
-        outcome = await self._breaker.change(key, Cas(version, value, round(ttl * 1000)))
+        outcome = await self.breaker.change(key, Cas(version, value, round(ttl * 1000)))
         return outcome.version if outcome.status == "done" else 0
 
 

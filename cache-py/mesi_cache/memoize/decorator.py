@@ -19,7 +19,6 @@ from msgspec import UNSET
 from mesi_cache.core.step import Found
 from mesi_cache.memoize.cached_function import CachedFunction, is_in_progress, mark_in_progress
 from mesi_cache.memoize.call_keys import NameRegistry, function_name
-from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.computations import Computations, WatchableCache
 from mesi_cache.memoize.methods import MemoizedMethod
 from mesi_cache.serializers import Serializer
@@ -85,30 +84,21 @@ class Shared:
     def __init__(self) -> None:
         self.names = NameRegistry()
         # Tasks belong to one event loop, so each loop has its own state.
-        self._by_loop: weakref.WeakKeyDictionary[
-            asyncio.AbstractEventLoop, tuple[CircuitBreaker, Computations]
-        ] = weakref.WeakKeyDictionary()
-
-    def breaker(self, cache: Cache) -> CircuitBreaker:
-        """Return the circuit breaker of the running event loop."""
-        return self._loop_state(cache)[0]
+        self._by_loop: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Computations] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def computations(self, cache: Cache) -> Computations:
         """Return the computations of the running event loop."""
-        return self._loop_state(cache)[1]
+        loop = asyncio.get_running_loop()
+        if loop not in self._by_loop:
+            self._by_loop[loop] = Computations(cache)
+        return self._by_loop[loop]
 
     async def stop_probing(self) -> None:
         """Stop the background requests that check whether an outage has ended."""
-        if (state := self._by_loop.get(asyncio.get_running_loop())) is not None:
-            await state[0].reset()
-
-    def _loop_state(self, cache: Cache) -> tuple[CircuitBreaker, Computations]:
-        loop = asyncio.get_running_loop()
-        state = self._by_loop.get(loop)
-        if state is None:
-            breaker = CircuitBreaker(cache)
-            state = self._by_loop[loop] = breaker, Computations(cache, breaker)
-        return state
+        if (computations := self._by_loop.get(asyncio.get_running_loop())) is not None:
+            await computations.breaker.reset()
 
 
 class Memoizer(ABC):
