@@ -120,11 +120,10 @@ class Directory:
         self.accepts_deletes = False
         self.outcomes = RecordedOutcomes(applied, idempotency)
         self.backup_block_reason: Callable[[str], str] | None = None
-        self._init_epoch(epoch, grants_from_ms, possible_holders)
+        self.reset(epoch, grants_from_ms, possible_holders)
 
-    def _init_epoch(
-        self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]
-    ) -> None:
+    def reset(self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]) -> None:
+        """Start a new epoch as a restart would. Only the outcomes of operations are kept."""
         self._epoch = epoch
         # The members that have not acknowledged the `Recall` of this epoch, as an ordered set. When
         # the last one does, the wait for `grants_from_ms` ends early.
@@ -179,10 +178,6 @@ class Directory:
             outcome = Outcome(outcome.status, outcome.version, outcome.value, key)
         self.applied.add(source, operation_id, outcome)
         return outcome
-
-    def reset(self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]) -> None:
-        """Start a new epoch as a restart would. Only the outcomes of operations are kept."""
-        self._init_epoch(epoch, grants_from_ms, possible_holders)
 
     # --- Requests ---
 
@@ -242,8 +237,7 @@ class Directory:
         if isinstance(message, GetM):
             outcome = self.applied.outcome(request.source, message.operation_id)
             if outcome is not None:
-                request.result = (outcome, None)
-                self._respond_without_copy(step, entry, request)
+                self._respond_without_copy(step, entry, request, outcome)
                 return
             if self.applied.is_below_floor(request.source, message.operation_id):
                 return  # The sender is no longer waiting, and the write may be a duplicate.
@@ -253,8 +247,7 @@ class Directory:
                 )
                 if outcome is not None:
                     self._record_outcome(entry.key, request.source, message.operation_id, outcome)
-                    request.result = (outcome, None)
-                    self._respond_without_copy(step, entry, request)
+                    self._respond_without_copy(step, entry, request, outcome)
                     return
             # Record the rejection as an outcome, so that a duplicate of the request cannot be
             # applied later. Wait until the record is loaded, because until then a former home may
@@ -266,8 +259,7 @@ class Directory:
             ):
                 outcome = Outcome("full", 0, reason.encode())
                 self._record_outcome(entry.key, request.source, message.operation_id, outcome)
-                request.result = (outcome, None)
-                self._respond_without_copy(step, entry, request)
+                self._respond_without_copy(step, entry, request, outcome)
                 return
         self._remove_restarted_holders(step, entry)
         self._fire(step, entry, self._classify(step, entry, request))
@@ -521,7 +513,8 @@ class Directory:
                 entry.copies.pop(request.source, None)  # The grant replaces its shared copy.
                 self._grant(step, entry, request, "M")
             case Action.RESPOND:
-                self._respond_without_copy(step, entry, request)
+                outcome = request.result[0] if request.result else None
+                self._respond_without_copy(step, entry, request, outcome)
             case Action.LOG:
                 self._log(step, entry, request)
             case Action.LOG_EXPIRY:
@@ -641,10 +634,9 @@ class Directory:
         )
 
     def _respond_without_copy(
-        self, step: Step, entry: DirectoryEntry, request: QueuedRequest
+        self, step: Step, entry: DirectoryEntry, request: QueuedRequest, outcome: Outcome | None
     ) -> None:
         """Send a `Grant` in state I, which carries no value, version or lease."""
-        outcome = request.result[0] if request.result else None
         step.send.append(
             (
                 request.source,
