@@ -158,7 +158,6 @@ class Machine:
         # Each is stored with the epoch of its sender.
         self._waiting_requests: dict[tuple[str, str], tuple[int, GetS | GetM]] = {}
         self._link_errors: dict[str, str] = {}  # Member -> why there is no connection to it.
-        self._refusals: dict[str, str] = {}  # Home -> why calls that need it fail immediately.
         # The epoch in which this process started, or last started over with another member list or
         # an emptied directory. It identifies the process in a view, and a new term keeps it.
         self._incarnation = epoch
@@ -644,13 +643,7 @@ class Machine:
         # With backups, calls wait for the failover instead of failing with the connection.
         if (self._link_errors or self.held_members) and not replication.view.has_backups:
             refusals |= self._refusals_for_link_errors()
-        if refusals != self._refusals:
-            previous, self._refusals = self._refusals, refusals
-            for home in previous.keys() - refusals.keys():
-                self.cache.mark_home_reachable(home)
-            for home, reason in refusals.items():
-                if previous.get(home) != reason:
-                    self.cache.refuse_calls(step, home, reason)
+        self.cache.set_unreachable(step, refusals)
         if self._waiting_requests and self.can_serve_as_home(step.now_ms):
             requests, self._waiting_requests = self._waiting_requests, {}
             for (source, _), (source_epoch, message) in requests.items():

@@ -126,20 +126,18 @@ class CacheController(Requester):
         readable = line is not None and line.state in READABLE and line.is_valid(step.now_ms)
         return readable and call.operation is None
 
-    def refuse_calls(self, step: Step, home: str, reason: str) -> None:
-        """Fail all calls that need `home` immediately, until `mark_home_reachable` is called."""
-        self._unreachable[home] = reason
-        for line in [line for line in self.table.values() if line.home == home]:
-            for call in line.pending_calls():
-                self._expire(step, call, self._unreachable[home])
+    def set_unreachable(self, step: Step, reasons: dict[str, str]) -> None:
+        """Replace the unreachable homes. Pending and new calls that need one fail immediately."""
+        previous, self._unreachable = self._unreachable, reasons
+        for home, reason in reasons.items():
+            if previous.get(home) != reason:
+                for line in [line for line in self.table.values() if line.home == home]:
+                    for call in line.pending_calls():
+                        self._expire(step, call, reason)
 
     def unreachable_reason(self, home: str) -> str | None:
         """Return the reason why `home` is unreachable, or None if it may respond."""
         return self._unreachable.get(home)
-
-    def mark_home_reachable(self, home: str) -> None:
-        """Resume sending requests to `home`."""
-        self._unreachable.pop(home, None)
 
     def on_grant(self, step: Step, home: str, grant: Grant) -> None:
         """Handle the home's response to a GetS or GetM."""
