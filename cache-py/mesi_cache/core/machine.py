@@ -31,7 +31,7 @@ from mesi_cache.core.directory.idempotency import MAX_ENTRIES, IdempotencyRow, I
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.join_backups import JoinBackups
-from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import (
     Fetch,
     FetchAck,
@@ -105,7 +105,7 @@ class Machine:
     def __init__(
         self,
         settings: Settings,
-        members: list[str] | Placement | Members,
+        members: Members,
         epoch: int,
         *,
         applied: Iterable[tuple[str, int, int, Outcome | None]] = (),
@@ -118,7 +118,7 @@ class Machine:
 
         Args:
             settings: The node's settings.
-            members: The current member list, or the names of the initial members.
+            members: The current member list.
             epoch: A durable number above every earlier epoch of this member.
             applied: Restored outcomes by operation ID.
             idempotency_rows: Restored outcomes by idempotency key.
@@ -128,12 +128,8 @@ class Machine:
         """
         self.settings, self._me = settings, settings.me
         self.epoch = epoch
-        if isinstance(members, Members):
-            member_list, self.placement = members, Placement(list(members.names))
-        else:
-            self.placement = members if isinstance(members, Placement) else Placement(members)
-            member_list = initial_members(tuple(self.placement.members))
-        self.membership = Membership(settings.me, member_list, settings.resend_ms, received_from)
+        self.placement = Placement(list(members.names))
+        self.membership = Membership(settings.me, members, settings.resend_ms, received_from)
         self.counts = Counters()
         self.epochs: dict[str, int] = {settings.me: epoch}
         self.names: dict[str, str] = {}
@@ -151,7 +147,7 @@ class Machine:
             restored,
             IdempotencyTable(idempotency_rows),
             grants_from_ms,
-            self._other_members(member_list),
+            self._other_members(members),
         )
         self.lender = Lender(settings, self.directory, self.counts)
         # Requests that arrived while this member could not act as a home, by sender and key.

@@ -99,7 +99,7 @@ class LitmusRun:
         self.nodes: dict[str, _LitmusNode] = {}
         for name in names:
             settings = Settings(name, capacity, lease_ms, resend_ms=150, call_timeout_ms=50_000)
-            machine = Machine(settings, placement, 1)
+            machine = Machine(settings, initial_members(tuple(names)), 1)
             machine.epochs.update(dict.fromkeys(names, 1))
             self.nodes[name] = _LitmusNode(self, machine, disk)
         self._forces_evictions = capacity < 8

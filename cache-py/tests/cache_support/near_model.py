@@ -14,6 +14,7 @@ from typing import Any
 
 from cache_support.invariants import check_machine
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.membership.members import initial_members
 from mesi_cache.core.messages import CLIENTS
 from mesi_cache.core.near.borrower import Borrower, HomeSession
 from mesi_cache.core.near.messages import Borrow
@@ -40,7 +41,9 @@ class _World:
         self.scripts = [list(script) for script in CASES[case]]
         self.now_ms, self.pending_writes = 0.0, 0
         self.records = dict.fromkeys("xy", Record(b"0", 1))
-        self.machine = Machine(Settings(HOME, 2, lease_ms=9_000, resend_ms=900), [HOME], 1)
+        self.machine = Machine(
+            Settings(HOME, 2, lease_ms=9_000, resend_ms=900), initial_members((HOME,)), 1
+        )
         self.to_lender: list[Any] = []
         self.borrowers = [Borrower(1), Borrower(1)]
         self.sessions = [HomeSession(), HomeSession()]
