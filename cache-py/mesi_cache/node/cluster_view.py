@@ -104,8 +104,6 @@ class ClusterView:
         self._members = members
         self._peers = peers
         self._queries = queries
-        # The buffers that a dashboard is reading.
-        self._active_buffers: tuple[ChangeBuffer, ...] = ()
         self._local_buffer = ChangeBuffer()  # Changes on all nodes, for local dashboards.
         self._idle_timer: asyncio.TimerHandle | None = None  # Fires when no dashboard is open.
         self._peer_stats: dict[str, NodeStats] = {}  # By member name.
@@ -122,21 +120,18 @@ class ClusterView:
 
     def record(self, changes: Iterable[Transition]) -> None:
         """Record this node's line transitions, if any dashboard is open."""
-        if not self._active_buffers:
+        if self._idle_timer is None and not self._watchers:
             return
         for change in changes:
             before, after = _LETTERS.get(change.before, "I"), _LETTERS.get(change.after, "I")
             if before != after and not change.key.startswith(RESERVED_PREFIX):
                 by = change.caused_by if after == "I" else ""
-                for buffer in self._active_buffers:
-                    buffer.add(self._id, change.key, before, after, by)
+                if self._idle_timer is not None:  # A local dashboard is open.
+                    self._local_buffer.add(self._id, change.key, before, after, by)
+                if self._watchers:
+                    self._remote_buffer.add(self._id, change.key, before, after, by)
 
     # --- Dashboards on this node ---
-
-    def _select_buffers(self) -> None:
-        """Record changes only in the buffers that a local or remote dashboard is reading."""
-        local = (self._local_buffer,) if self._idle_timer is not None else ()
-        self._active_buffers = (*local, self._remote_buffer) if self._watchers else local
 
     def _build_lines_event(self) -> dict[str, object]:
         """Return the data of the next `lines` event, or {} if no line has changed.
@@ -149,7 +144,6 @@ class ClusterView:
         self._idle_timer = asyncio.get_running_loop().call_later(
             2 * REPORT_INTERVAL_S, self._on_idle
         )
-        self._select_buffers()
         changes, omitted = self._local_buffer.drain()
         if not changes and not omitted:
             return {}
@@ -159,7 +153,6 @@ class ClusterView:
     def _on_idle(self) -> None:
         self._idle_timer = None
         self._local_buffer.drain()
-        self._select_buffers()
 
     def _build_nodes_event(self) -> dict[str, object]:
         """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
@@ -190,14 +183,12 @@ class ClusterView:
             self._remote_buffer.drain()
             loop.call_later(REPORT_INTERVAL_S, self._send_reports)
         self._watchers[member] = loop.time() + WATCH_TIMEOUT_S
-        self._select_buffers()
 
     def _send_reports(self) -> None:
         loop, peers = asyncio.get_running_loop(), self._peers
         for member in [watcher for watcher, until in self._watchers.items() if until < loop.time()]:
             del self._watchers[member]
         if not self._watchers:
-            self._select_buffers()
             return
         loop.call_later(REPORT_INTERVAL_S, self._send_reports)
         reports_per_stats = round(STATS_INTERVAL_S / REPORT_INTERVAL_S)
