@@ -48,13 +48,14 @@ class Metrics:
 
     def latencies(self) -> dict[str, dict[str, float]]:
         """Return the latency percentiles of hits, misses and writes."""
-        return {name: latency.percentiles() for name, latency in self._by_kind().items()}
+        return {name: latency.percentiles() for name, latency in self.by_kind().items()}
 
     def histograms(self) -> bytes:
         """Return the latency histograms in the Prometheus text format."""
-        return format_histograms("mesi_cache", self._by_kind())
+        return format_histograms("mesi_cache", self.by_kind())
 
-    def _by_kind(self) -> dict[str, Latency]:
+    def by_kind(self) -> dict[str, Latency]:
+        """Return the latencies of hits, misses and writes by their metric label."""
         return {"hit": self.hit_ms, "miss": self.miss_ms, "write": self.write_ms}
 
 

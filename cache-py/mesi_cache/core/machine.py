@@ -325,6 +325,10 @@ class Machine:
         """Return a member's `--id`, or its name if this node has not met it."""
         return self.names.get(member, member)
 
+    def format_ids(self, members: Iterable[str]) -> str:
+        """Return the sorted IDs of `members`, separated by commas."""
+        return ", ".join(sorted(map(self.id_of, members)))
+
     @property
     def is_copying_keys(self) -> bool:
         """Whether this member may be exporting or importing pages of keys.

@@ -120,7 +120,7 @@ class BackupStatus:
                 else "the other members serve all keys"
             )
             verb = "is" if len(down) == 1 else "are"
-            warnings.append(f"{self._node_ids(down)} {verb} down: {effect}")
+            warnings.append(f"{machine.format_ids(down)} {verb} down: {effect}")
         if replication.awaits_first_majority:
             warnings.append("no key is served until a majority of the members has started")
         if state == "copying":
@@ -133,14 +133,14 @@ class BackupStatus:
                 warnings.append(f"keys have no backups: that needs {MIN_MEMBERS} members")
         elif differing:
             warnings.append(
-                f"--copies differs on {self._node_ids(differing)}: the cluster keeps "
+                f"--copies differs on {machine.format_ids(differing)}: the cluster keeps "
                 f"{view.copies} of each key until all members agree"
             )
         elif state == "off" and own_copies == COPIES and not members.previous:
             absent = {*members.names} - {*heartbeats, machine.settings.me}
             if absent:
                 warnings.append(
-                    f"keys have no backups yet: waiting for {self._node_ids([*absent])}"
+                    f"keys have no backups yet: waiting for {machine.format_ids(absent)}"
                 )
         return warnings
 
@@ -152,8 +152,5 @@ class BackupStatus:
         causes = [cause for name, cause in impaired.items() if name in replication.view.homes]
         if self.state(now_ms) == "off" and not machine.membership.members.previous:
             down = {*replication.view.homes} - {*connected, *impaired, me}
-            causes += [f"{self._node_ids([name])} is down" for name in sorted(down)]
+            causes += [f"{machine.id_of(name)} is down" for name in sorted(down)]
         return [f"{cause}: some keys are unavailable" for cause in causes]
-
-    def _node_ids(self, names: list[str]) -> str:
-        return ", ".join(sorted(self._machine.id_of(name) for name in names))

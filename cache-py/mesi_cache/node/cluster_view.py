@@ -18,6 +18,7 @@ from mesi_cache.api.cluster_responses import CopiesResponse, KeyCopies, MembersR
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
+from mesi_cache.explain import mesi_letter
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.store import RESERVED_PREFIX
@@ -32,7 +33,6 @@ from mesi_cache.transport.wire import (
     Watch,
 )
 from mesi_cache.vendor.nodekit.http.events import EventHub
-from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 T = TypeVar("T")
 
@@ -44,8 +44,6 @@ MAX_CHANGES = 64  # Per report.
 MAX_RUNNING_SEARCHES = 16  # For one member.
 ROWS_PER_ITERATION = 1_000
 MAX_KEYS = 100  # Per response.
-# A transient state is shown as the stable state in which the line can be read.
-_LETTERS = {state.value: letter for state, letter in MESI_LETTER.items()}
 
 
 class ChangeBuffer:
@@ -123,7 +121,7 @@ class ClusterView:
         if self._idle_timer is None and not self._watchers:
             return
         for change in changes:
-            before, after = _LETTERS.get(change.before, "I"), _LETTERS.get(change.after, "I")
+            before, after = mesi_letter(change.before), mesi_letter(change.after)
             if before != after and not change.key.startswith(RESERVED_PREFIX):
                 by = change.caused_by if after == "I" else ""
                 if self._idle_timer is not None:  # A local dashboard is open.
@@ -287,11 +285,7 @@ class _LatencySampler:
     """A source of latency percentiles for the interval since it was last queried."""
 
     def __init__(self, metrics: Metrics) -> None:
-        self._kinds: dict[str, Latency] = {
-            "hit": metrics.hit_ms,
-            "miss": metrics.miss_ms,
-            "write": metrics.write_ms,
-        }
+        self._kinds = metrics.by_kind()
         self._previous_counts = dict.fromkeys(self._kinds, 0)
 
     def latest(self, kind: str) -> Percentiles | None:

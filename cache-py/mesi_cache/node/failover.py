@@ -129,8 +129,7 @@ class Failover:
             self._driver.tasks.spawn(self._prune(replication, view.number))
 
     def _log_view(self, previous: View, view: View) -> None:
-        def describe(names: set[str]) -> str:
-            return ", ".join(sorted(self._machine.id_of(name) for name in names))
+        describe = self._machine.format_ids
 
         failed, level = {*view.failed} - {*previous.failed}, logging.INFO
         if failed and not view.intact and failed <= {*view.running}:
