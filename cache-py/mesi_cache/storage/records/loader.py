@@ -85,11 +85,7 @@ class Loader:
         self._slots.release()
 
     async def _load(self, keys: Sequence[str], on_loaded: OnLoaded) -> None:
-        records: Sequence[LoadResult]
-        try:
-            records = await self._store.load(keys)
-        except StoreUnavailableError as e:  # The store could not record the values' versions.
-            records = [e] * len(keys)
+        records = await self._read_store(keys)
         self._checkpoints.log_outage_change()
         for key, record in zip(keys, records, strict=True):
             # A key cannot change while it is being loaded. Remember an absent key too, because a
@@ -104,6 +100,13 @@ class Loader:
             ]
         )
 
+    async def _read_store(self, keys: Sequence[str]) -> Sequence[LoadResult]:
+        """Load `keys` from the store. If the whole load fails, return the error for each key."""
+        try:
+            return await self._store.load(keys)
+        except StoreUnavailableError as e:  # The store could not record the values' versions.
+            return [e] * len(keys)
+
     def cancel(self) -> None:
         """Cancel all loads, because their results may be stale in a new epoch."""
         for task in self._loads:
@@ -112,10 +115,7 @@ class Loader:
 
     async def peek(self, key: str) -> LoadResult:
         """Return the record of `key` without going through `on_loaded`."""
-        try:
-            return self._unsaved.records.get(key) or (await self._store.load((key,)))[0]
-        except StoreUnavailableError as e:
-            return e
+        return self._unsaved.records.get(key) or (await self._read_store((key,)))[0]
 
     async def read_current(self, keys: Sequence[str]) -> list[Record | None] | None:
         """Return the records of `keys` as they are when this method returns.
@@ -125,10 +125,7 @@ class Loader:
         if self._has_origin:
             return None
         async with self._checkpoints.saves_paused():  # A save would remove newer unsaved records.
-            try:
-                stored = await self._store.load(keys)
-            except StoreUnavailableError:
-                return None
+            stored = await self._read_store(keys)
         records: list[Record | None] = []
         for key, record in zip(keys, stored, strict=True):
             if isinstance(record, StoreUnavailableError):
