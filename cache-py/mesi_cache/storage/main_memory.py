@@ -49,7 +49,7 @@ from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
-from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks, halting
+from mesi_cache.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class MainMemory:
         self.directory = directory = config.data_dir
         self._reader = ExitSafeExecutor(1, "store-reader")
         self._writer = ExitSafeExecutor(1, "store-writer")
-        self._tasks: BackgroundTasks | None = None  # None until `start`.
+        self._tasks = halting("main memory", lambda _: self._listener.halt())
         self._listener = StorageListener()
         self._write_log: WriteLog | None = None  # None with `--store=memory`.
         database = contents.database
@@ -218,11 +218,10 @@ class MainMemory:
     def start(self, listener: StorageListener) -> None:
         """Start the background tasks, which report to `listener`."""
         self._listener = listener
-        tasks = self._tasks = halting("main memory", lambda _: listener.halt())
-        tasks.spawn(self.log.run())
-        tasks.spawn(self.checkpoints.run())
-        tasks.spawn(self.loader.run(tasks, listener.on_loaded))
-        tasks.spawn(run_clock(self.clock, self.directory, self._writer))
+        self._tasks.spawn(self.log.run())
+        self._tasks.spawn(self.checkpoints.run())
+        self._tasks.spawn(self.loader.run(self._tasks, listener.on_loaded))
+        self._tasks.spawn(run_clock(self.clock, self.directory, self._writer))
 
     def append(self, entries: Sequence[LogEntry]) -> int:
         """Append `entries` to the log. If the disk is full, they are buffered.
@@ -327,8 +326,7 @@ class MainMemory:
 
     async def cancel_tasks(self) -> None:
         """Cancel all loads, syncs and checkpoints."""
-        if self._tasks is not None:
-            await self._tasks.stop()
+        await self._tasks.stop()
 
     def close(self) -> None:
         """Wait for the worker threads, whose jobs are short, and close the files."""

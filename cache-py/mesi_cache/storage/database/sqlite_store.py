@@ -191,10 +191,7 @@ class SqliteFile:
             self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
             self.database_id = metadata.get("id", "")
             self.log_start = LogStart.from_metadata(metadata)  # As of the start.
-            self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
-            self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
-            self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
-            self.next_retry_ms = self._query_next_retry_ms()
+            self._recount()
             self._version_floor = int(metadata.get("versions_from", "0"))
             self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
             # The first release wrote no "met" row, and did not set TTLs in Redis.
@@ -638,10 +635,8 @@ class SqliteFile:
     def _recount(self) -> None:
         self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
         self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
-        self.pending_count, self.next_retry_ms = (
-            self._count(sql.COUNT_PENDING),
-            self._query_next_retry_ms(),
-        )
+        self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
+        self.next_retry_ms = self._query_next_retry_ms()
 
     def _save_rows(self, batch: SaveBatch) -> None:
         encode = msgspec.msgpack.Encoder().encode

@@ -99,9 +99,8 @@ class MembersFile:
         state = file.read()
         if state is None:
             state = _initial_state(config, me, {*known_members})
-            members_file = cls(file, state)
-            members_file.save(state)
-            return members_file
+            file.write(state)
+            return cls(file, state)
         if state.has_left:
             raise DirectoryError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
