@@ -203,8 +203,7 @@ class Handlers:
 
     async def read_bytes(self, request: Request) -> None:
         """Handle `GET /bytes`."""
-        key = _queried_key(request)
-        stored_key = shorten_key(key)
+        key, stored_key = _parse_read_target(request.target)
         response = self._service.lookup(stored_key) or await self._service.read(stored_key)
         response_body(key, None, response)  # Raises the same errors as `GET /read`.
         content = unwrap_bytes(response.value) if isinstance(response, Found) else None
@@ -314,8 +313,8 @@ class Handlers:
 
     async def directory(self, request: Request) -> None:
         """Handle `GET /directory`."""
-        key = _queried_key(request)
-        entry = await self._service.directory(shorten_key(key))
+        key, stored_key = _parse_read_target(request.target)
+        entry = await self._service.directory(stored_key)
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
         request.respond(_encode(entry))
@@ -385,16 +384,12 @@ def check_secret(request: Request, secret: ClusterSecret | None) -> None:
 
 
 def _parse_read_target(target: str) -> tuple[str, str]:
-    """Return the key in the target of `GET /read`, and its stored form."""
+    """Return the key in the target of a GET request, and its stored form."""
     # A short key of safe characters needs no decoding or validation.
     if simple_read := _SIMPLE_READ.fullmatch(target):
         return simple_read[1], simple_read[1]
     key = check_key(convert(parse_query(target), schemas.KeyQuery).key)
     return key, shorten_key(key)
-
-
-def _queried_key(request: Request) -> str:
-    return check_key(convert(request.query(), schemas.KeyQuery).key)
 
 
 def _decode_keys(body: bytes) -> list[str]:
