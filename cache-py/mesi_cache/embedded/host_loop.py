@@ -1,4 +1,4 @@
-"""Access to a node's event loop from other threads, and detection of forks.
+"""Access to a node's event loop from other threads.
 
 A node runs entirely on the event loop that started it. A call from another thread's loop is
 forwarded to the node's loop. Calls fail immediately if that loop has ended, and in a process that
@@ -8,12 +8,9 @@ was forked after the node had started.
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Callable, Coroutine
 from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.
-from typing import Any, Protocol, TypeVar
-
-from mesi_cache.vendor.nodekit.client.runtime import forking
+from typing import Any, TypeVar
 
 CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
 
@@ -44,21 +41,3 @@ class HostLoop:
         future = asyncio.run_coroutine_threadsafe(function(*args), self._loop)
         async with asyncio.timeout(CALL_TIMEOUT_S):
             return await asyncio.wrap_future(future)
-
-
-class ForkListener(Protocol):
-    """An object that must be notified when the process forks."""
-
-    def after_fork(self) -> None:
-        """Release inherited resources. This is called in the child process."""
-
-
-running_members: weakref.WeakSet[ForkListener] = weakref.WeakSet()
-"""The embedded members that are running in this process."""
-
-
-@forking.after_fork
-def _notify_after_fork() -> None:
-    for member in list(running_members):
-        member.after_fork()
-    running_members.clear()

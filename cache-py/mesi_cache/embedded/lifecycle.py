@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,7 +20,7 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
 from mesi_cache.embedded.background_start import HostedMember
 from mesi_cache.embedded.fork_guard import close_resources
-from mesi_cache.embedded.host_loop import HostLoop, running_members
+from mesi_cache.embedded.host_loop import HostLoop
 from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
@@ -101,9 +102,7 @@ class EmbeddedMember:
         self.host, self._was_started = HostLoop(), True
         has_several_slots = len(self._slots) > 1
         # Do not wait for slots that are held by other nodes in this process.
-        local_urls = {
-            member.config.url for member in running_members if isinstance(member, EmbeddedMember)
-        }
+        local_urls = {member.config.url for member in running_members}
         check = SlotCheck(self._slots, local_urls, is_list=self._config_for is not None)
         all_held_locally = local_urls.issuperset(self.slot_urls)
         if all_held_locally:
@@ -295,6 +294,17 @@ class EmbeddedMember:
         self._on_change()
         running_members.discard(self)
         return resources
+
+
+running_members: weakref.WeakSet[EmbeddedMember] = weakref.WeakSet()
+"""The embedded members that are running in this process."""
+
+
+@forking.after_fork
+def _notify_after_fork() -> None:
+    for member in list(running_members):
+        member.after_fork()
+    running_members.clear()
 
 
 async def _wait_until_joined(node: NodeDriver) -> None:

@@ -58,7 +58,7 @@ class FakeListener:
 
 
 class PerProcessSet:
-    """A replacement for `host_loop.running_members` with separate contents per process."""
+    """A replacement for `lifecycle.running_members` with separate contents per process."""
 
     def __init__(self) -> None:
         self._by_process: dict[Process | None, set[Any]] = {}
