@@ -21,7 +21,7 @@ from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.computations import ComputationAbandonedError, consume_exception
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import ttl_to_ms
-from mesi_cache.vendor.nodekit.client.runtime.blocking import run, submit
+from mesi_cache.vendor.nodekit.client.runtime.blocking import run, set_result_if_pending, submit
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -195,8 +195,7 @@ class _Handoff:
         return task.result() if task.done() else None
 
     async def _compute(self) -> bytes:
-        if not self._is_needed.done():
-            self._is_needed.set_result(None)
+        set_result_if_pending(self._is_needed, None)
         return await self._outcome
 
     async def _finish(self, outcome: bytes | Exception) -> None:

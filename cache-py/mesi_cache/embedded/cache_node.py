@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from threading import get_ident
 from types import TracebackType
@@ -275,11 +276,9 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
         if not self._member.is_current():
             return await self._member.call(self.changed, key, within_s)
         watcher = self._member.require_node().watch(key)
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 await watcher
-        except TimeoutError:
-            pass
         return None
 
     def _memoize_target(self) -> tuple[Cache, Serializer | None]:

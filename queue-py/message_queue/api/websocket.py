@@ -25,6 +25,7 @@ from typing import Final
 
 from aiohttp import WSCloseCode, web
 
+from message_queue.step_scheduler import resolve_future
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 
@@ -347,8 +348,7 @@ class WebSocket(asyncio.Protocol):
 
     def _mark_closed(self) -> None:
         self._closing = True
-        if not self._closed_future.done():
-            self._closed_future.set_result(None)
+        resolve_future(self._closed_future, None)
 
     def _on_heartbeat_timer(self) -> None:
         """Send a ping, or abort the connection if the peer has been silent for too long."""

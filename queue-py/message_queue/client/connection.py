@@ -38,6 +38,7 @@ from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.nodes import Health
 from message_queue.vendor.nodekit.client.runtime import forking
+from message_queue.vendor.nodekit.client.runtime.blocking import set_result_if_pending
 from message_queue.vendor.nodekit.client.settings import Settings
 from message_queue.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.formats.json_codec import encode
@@ -479,12 +480,10 @@ class StreamConnection:
         if link.close_code == CloseCode.MESSAGE_TOO_BIG and link.pending:
             largest = max(link.pending.values(), key=lambda request: len(request.item))
             del link.pending[largest.cid]
-            if not largest.future.done():
-                largest.future.set_result(Reply(413, {"error": "Request body too large"}))
+            set_result_if_pending(largest.future, Reply(413, {"error": "Request body too large"}))
         self._take_back(link)
         for request in link.pending.values():
-            if not request.future.done():
-                request.future.set_result(None)
+            set_result_if_pending(request.future, None)
         link.pending.clear()
 
     def on_items(self, link: Link, items: list[Reply]) -> None:

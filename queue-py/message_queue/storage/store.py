@@ -38,6 +38,7 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
+from message_queue.step_scheduler import resolve_future
 from message_queue.storage.compaction import Compactor
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import Location, PartitionIndexView
@@ -397,8 +398,7 @@ class Store:
     def _on_log_halted(self, reason: str) -> None:
         self._on_halt(reason)
         for flushed in self._flushes:
-            if not flushed.done():
-                flushed.set_result(None)
+            resolve_future(flushed, None)
 
     def probe(self) -> None:
         """Append a record without effect, in order to measure the disk."""

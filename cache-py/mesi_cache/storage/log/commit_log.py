@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from enum import Enum, auto
 from math import inf
 from pathlib import Path
@@ -271,9 +272,7 @@ class CommitLog:
 
 async def wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:
     """Wait until `event` is set or `timeout_s` has passed, and then clear the event."""
-    try:
+    with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
-    except TimeoutError:
-        pass
     event.clear()
