@@ -145,11 +145,13 @@ class Heartbeats:
                     moved_count, total = placement.progress()
                     self._step.emit("ring_moved", partition, version, f"{moved_count}/{total}")
 
-    def _send_ring_if_newer(self, peer: int, version: int) -> None:
-        """Send the ring to a peer whose version is older."""
-        ring = self._step.placement.ring
-        if 0 < version < ring.version:
-            self._step.send(peer, RingUpdate(ring))
+    def _sync_clock_and_ring(self, sender: int, message: Heartbeat | HeartbeatReply) -> None:
+        """Record a peer's cluster time, and send it the ring if its version is older."""
+        step = self._step
+        step.clock.observe(message.cluster_ms)
+        step.peers[sender].uncapped_ms = message.uncapped_ms or message.cluster_ms
+        if 0 < message.ring < step.placement.ring.version:
+            step.send(sender, RingUpdate(step.placement.ring))
 
     # The follower's side
 
@@ -222,11 +224,9 @@ class Heartbeats:
                 "restart"
             )
             step.emit("outlived", 0, message.peer_incarnation, detail)
-        step.clock.observe(message.cluster_ms)
-        peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
         peer.ring = message.ring
         peer.relays, peer.disk = message.relays, message.disk
-        self._send_ring_if_newer(sender, message.ring)
+        self._sync_clock_and_ring(sender, message)
         self._record_in_place(message.leads, message.moving, message.ring)
 
     def _record_disk_loss(self) -> None:
@@ -256,8 +256,7 @@ class Heartbeats:
             # The leader was elected without this node. Its epoch must be durable before a lease is
             # granted, so only a later heartbeat can be confirmed.
             ring = step.placement.ring.version
-            step.persist(EpochRecord(state.partition, epoch, ring, True), state)
-            replica.epoch_batch = step.batch
+            replica.persist_epoch(EpochRecord(state.partition, epoch, ring, True))
             return False
         if replica.epoch_batch > step.durable_batch:
             return False
@@ -271,9 +270,7 @@ class Heartbeats:
     def on_reply(self, sender: int, message: HeartbeatReply) -> None:
         """Extend the leases that a peer renewed, measured from when the heartbeat was sent."""
         step, peer = self._step, self._step.peers[sender]
-        step.clock.observe(message.cluster_ms)
-        peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
-        self._send_ring_if_newer(sender, message.ring)
+        self._sync_clock_and_ring(sender, message)
         pending = peer.pending_heartbeats.pop(message.beat, None)
         if message.peer_incarnation != step.config.incarnation:
             return

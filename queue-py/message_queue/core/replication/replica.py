@@ -142,6 +142,11 @@ class Replica:
 
     # Following
 
+    def persist_epoch(self, record: EpochRecord | ReleaseRecord) -> None:
+        """Persist a record that can raise the epoch, and remember its batch in `epoch_batch`."""
+        self.step.persist(record, self.state)
+        self.epoch_batch = self.step.batch
+
     def grant_lease(self, epoch: int, beat: int) -> None:
         """Grant or renew a lease for the leader of `epoch`."""
         self.lease_epoch = epoch
@@ -256,8 +261,7 @@ class Replica:
             self._reject(sender, message.epoch)
             return
         if message.epoch > state.current_epoch:
-            step.persist(EpochRecord(state.partition, message.epoch, message.ring), state)
-            self.epoch_batch = step.batch
+            self.persist_epoch(EpochRecord(state.partition, message.epoch, message.ring))
         if message.unanimous:
             self.unanimous_vote_epoch = message.epoch
         self.grant_lease(message.epoch, message.beat)
@@ -285,8 +289,7 @@ class Replica:
             return
         if message.epoch > state.current_epoch:
             # The sender was elected by a majority, so no earlier leader still has a lease.
-            step.persist(EpochRecord(state.partition, message.epoch, message.ring, True), state)
-            self.epoch_batch = step.batch
+            self.persist_epoch(EpochRecord(state.partition, message.epoch, message.ring, True))
         self.seen_epoch = max(self.seen_epoch, message.epoch)
         if self.catch_up is not None and self.catch_up.epoch == message.epoch:
             if step.disk >= DiskState.FULL:
@@ -361,8 +364,7 @@ class Replica:
             return
         if state.status is ReplicaStatus.VOTER or state.copied:
             release = ReleaseRecord(state.partition, message.epoch, message.ring, message.replicas)
-            step.persist(release, state)
-            self.epoch_batch = step.batch
+            self.persist_epoch(release)
             self.catch_up = None
             self.abandon_old_epochs()
             step.emit("dismissed", state.partition, message.epoch)
