@@ -359,9 +359,7 @@ def _expected_types_cached(annotation: Any) -> ExpectedTypes:
         return ExpectedTypes(text=cls)
     if cls in (list, tuple, set, frozenset):
         return ExpectedTypes(array=cls, item_types=item_types)
-    if cls in (Sequence, Collection, Iterable):
-        return ExpectedTypes(item_types=item_types)  # The default, list, is expected.
-    if cls in (dict, Mapping):
+    if cls in (Sequence, Collection, Iterable, dict, Mapping):
         return ExpectedTypes(item_types=item_types)
     if issubclass(cls, Enum):
         values = {type(item.value) for item in cls}

@@ -297,10 +297,9 @@ class StepExecutor(StorageListener):
                 self._machine.loaded(step, key, record)
 
     def _load(self, step: Step) -> None:
-        if step.load:
-            self._ready_records.extend(
-                self._memory.loader.load(self._membership.route_loads(step.load))
-            )
+        self._ready_records.extend(
+            self._memory.loader.load(self._membership.route_loads(step.load))
+        )
 
     # --- Interface for the background activities ---
 
