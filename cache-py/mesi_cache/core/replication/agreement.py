@@ -57,7 +57,7 @@ class Agreement:
         self._majority = len(members.names) // 2 + 1
         self.state = state
         self._saved_state = state  # The state that a restart would find.
-        self._is_saving = False  # At most one save is in progress, so saves cannot be reordered.
+        self.is_saving = False  # At most one save is in progress, so saves cannot be reordered.
         # Votes that wait for the save in progress, and for the one after it.
         self._votes_in_save: list[tuple[str, AnyReplicationMessage]] = []
         self._votes_after_save: list[tuple[str, AnyReplicationMessage]] = []
@@ -74,11 +74,6 @@ class Agreement:
     def is_proposing(self) -> bool:
         """Whether a round of this member is in progress."""
         return self._round is not None
-
-    @property
-    def is_saving(self) -> bool:
-        """Whether a save of the state is in progress."""
-        return self._is_saving
 
     @property
     def saved_term(self) -> int:
@@ -104,19 +99,19 @@ class Agreement:
         Each vote depends on the state at the time it was cast. A save that is already in progress
         may lack that state, so the vote waits for the next one, which `on_saved` starts.
         """
-        if self._is_saving:
+        if self.is_saving:
             return
         votes, self._votes_after_save = self._votes_after_save, []
         if self.state == self._saved_state:
             step.send += votes
         else:
-            self._is_saving, self._votes_in_save = True, votes
+            self.is_saving, self._votes_in_save = True, votes
             step.save_view = self.state
 
     def on_saved(self, step: Step, state: ViewState) -> None:
         """Send the votes that waited for `state`, and save any later changes."""
         step.send += self._votes_in_save
-        self._saved_state, self._is_saving, self._votes_in_save = state, False, []
+        self._saved_state, self.is_saving, self._votes_in_save = state, False, []
         self._start_save(step)
 
     def learn(self, step: Step, view: View) -> None:
