@@ -221,6 +221,12 @@ class SqliteFile:
             with self._transaction():
                 self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
 
+    def _recount(self) -> None:
+        self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+        self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
+        self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
+        self.next_retry_ms = self._query_next_retry_ms()
+
     def _connect(self) -> sqlite3.Connection:
         uri = f"{self.path.absolute().as_uri()}?vfs=unix-excl" if self.is_exclusive else None
         connection = sqlite3.connect(
@@ -631,12 +637,6 @@ class SqliteFile:
         self._writer.execute(
             "REPLACE INTO about VALUES ('versions_from', ?)", (str(self._version_floor),)
         )
-
-    def _recount(self) -> None:
-        self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
-        self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
-        self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
-        self.next_retry_ms = self._query_next_retry_ms()
 
     def _save_rows(self, batch: SaveBatch) -> None:
         encode = msgspec.msgpack.Encoder().encode
