@@ -515,8 +515,7 @@ class Machine:
 
     def _resume_after_recall(self, step: Step) -> None:
         if not self.lender.is_recalling:
-            self.replication.advance(step)
-            self.sync_with_replication(step)
+            self._advance_replication(step)
             for home in self.placement.members:  # They ignore a member that reports no term.
                 self.cache.resend_requests(step, home)
 
@@ -594,14 +593,12 @@ class Machine:
         if state.view is not None and state.view.number > replication.view.number:
             self._install(step, state.view, epoch)
         replication.agreement.on_saved(step, state)
-        replication.advance(step)
-        self.sync_with_replication(step)
+        self._advance_replication(step)
 
     def install_unsaved(self, step: Step, view: View, epoch: int) -> None:
         """Switch to `Replication.unsaved_view`. `epoch` must be new if the view's term is."""
         self._install(step, view, epoch)
-        self.replication.advance(step)
-        self.sync_with_replication(step)
+        self._advance_replication(step)
 
     def _install(self, step: Step, view: View, epoch: int) -> None:
         replication, previous = self.replication, self.replication.view
@@ -633,6 +630,10 @@ class Machine:
             self._link_errors[name] = reason
         else:
             self._link_errors.pop(name, None)
+        self.sync_with_replication(step)
+
+    def _advance_replication(self, step: Step) -> None:
+        self.replication.advance(step)
         self.sync_with_replication(step)
 
     def sync_with_replication(self, step: Step) -> None:
@@ -670,8 +671,7 @@ class Machine:
     def tick(self, step: Step) -> None:
         """Run the timers that are due at `step.now_ms`."""
         if step.now_ms >= self.replication.next_tick_ms:
-            self.replication.advance(step)
-            self.sync_with_replication(step)
+            self._advance_replication(step)
         if step.now_ms >= self.lender.next_tick_ms():
             self._tick_lender(step)
         self.cache.tick(step)
