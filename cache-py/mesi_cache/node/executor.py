@@ -448,16 +448,15 @@ class LineWatchers:
         return future
 
     def _remove(self, key: str, future: asyncio.Future[None]) -> None:
-        watchers = self._by_key.get(key)
-        if watchers is not None and future in watchers:
-            watchers.remove(future)
-            if not watchers:
-                del self._by_key[key]
+        watchers = self._by_key[key]
+        watchers.remove(future)
+        if not watchers:
+            del self._by_key[key]
 
     def wake(self, transitions: Sequence[Transition]) -> None:
         """Complete the futures of the keys in `transitions`."""
         if self._by_key:
             for transition in transitions:
-                for watcher in self._by_key.pop(transition.key, ()):
+                for watcher in self._by_key.get(transition.key, ()):
                     if not watcher.done():
                         watcher.set_result(None)
