@@ -301,9 +301,8 @@ class PartitionState:
                 for span in lost:
                     for held in self.records.held.within(span):
                         self.withdrawn.add_range(*held)
-                self.records.withdraw(lost)
-                for span in lost:
                     self.copied.remove_range(*span)
+                self.records.withdraw(lost)
                 self.status = ReplicaStatus.RECOVERING
                 return lost
             case SealRecord() | CheckpointRecord() | ReleaseRecord():
