@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
@@ -92,12 +93,12 @@ class KeyListing:
         If the members disagreed on the assignment, a key could be missing from every part.
         """
         if self._scope_id() == request.scope:
-            try:
+            with suppress(
+                StoreUnavailableError
+            ):  # The file is busy or damaged. The caller retries.
                 keys = await self._memory.loader.list_keys(request.prefix, request.after, PAGE_SIZE)
-            except StoreUnavailableError:  # The file is busy or damaged. The caller retries.
-                return KeysResponse(request.request_id, None)
-            if self._scope_id() == request.scope:
-                return KeysResponse(request.request_id, keys, now_ms())
+                if self._scope_id() == request.scope:
+                    return KeysResponse(request.request_id, keys, now_ms())
         return KeysResponse(request.request_id, None)
 
     def _scope(self) -> tuple[object, Sequence[str]] | None:
