@@ -15,7 +15,6 @@ from typing import Any
 from cache_support.invariants import VersionChecker, check_cluster, check_machine
 from cache_support.step_executor import LOAD, NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.cache import requester
-from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
@@ -181,10 +180,7 @@ class SimNode(StepExecutor):
     def set_reachability(self, home: str, *, unreachable: bool) -> None:
         """Report `home` as reachable or unreachable, regardless of the actual network."""
         step = self.new_step()
-        if unreachable:
-            self.machine.cache.refuse_calls(step, home, f"{HOME_UNRESPONSIVE}: no connection")
-        else:
-            self.machine.cache.mark_home_reachable(home)
+        self.machine.set_link_error(step, home, "no connection" if unreachable else "")
         self.execute(step)
 
     def set_write_block(self, reason: str) -> None:

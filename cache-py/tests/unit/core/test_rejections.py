@@ -7,7 +7,6 @@ is true if the call had no effect and will not take effect later.
 from __future__ import annotations
 
 from cache_support.manual_network import ManualNetwork
-from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE
 from mesi_cache.core.messages import NoData
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Record, Write
 from mesi_cache.core.step import Found, Unavailable, WriteResult
@@ -18,7 +17,7 @@ UNREACHABLE = Unavailable(True, f"The key's home is not responding: {REASON}")
 
 def mark_unreachable(net: ManualNetwork, name: str, home: str) -> None:
     step = net.step()
-    net.machines[name].cache.refuse_calls(step, home, f"{HOME_UNRESPONSIVE}: {REASON}")
+    net.machines[name].set_link_error(step, home, REASON)
     net.execute(name, step)
 
 
@@ -43,7 +42,7 @@ def test_only_calls_that_need_unreachable_home_fail() -> None:
         assert net.responses[net.submit("b", key, operation)] == UNREACHABLE
     assert net.responses[net.submit("b", local, Write(b"1"))] == WriteResult(Outcome("done", 1))
     assert not any(net.in_flight.values())
-    net.machines["b"].cache.mark_home_reachable("a")
+    net.machines["b"].set_link_error(net.step(), "a", "")
     retry = net.submit("b", uncached, Write(b"3"))
     net.deliver_all()
     assert net.responses[retry] == WriteResult(Outcome("done", 1))
@@ -66,7 +65,7 @@ def test_pending_calls_have_unknown_outcome_only_if_sent() -> None:
         True,
         True,
     ]
-    net.machines["b"].cache.mark_home_reachable("a")
+    net.machines["b"].set_link_error(net.step(), "a", "")
     net.deliver_all()
     later_read = net.submit("b", owned)
     net.deliver_all()
