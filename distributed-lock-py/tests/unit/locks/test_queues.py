@@ -88,6 +88,16 @@ def test_overdue_waiter_times_out_instead_of_being_granted(locks: MachineDriver)
     assert locks.holders("a") == []
 
 
+def test_waiter_times_out_exactly_at_its_deadline(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl_ms=1_000)
+    ticket = locks.acquire_ticket("bob", "a", wait_ms=1_000)
+    locks.advance_ms(999)
+    assert ticket not in locks.resolved
+    locks.advance_ms(1)  # The lease expires too, so a waiter that remained would get the lock.
+    assert locks.resolved[ticket] == TimedOut("a")
+    assert locks.holders("a") == []
+
+
 def test_cancel_removes_waiter_and_forgets_request_id(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a")
     ticket = locks.acquire_ticket("bob", "a", request_id="r1")

@@ -38,6 +38,14 @@ def test_retry_of_ended_grant_returns_lease_lost(locks: MachineDriver, cause: st
     assert locks.acquire("ann", "a", request_id="r1", ttl_ms=1_000) == LeaseLost(("a",))
 
 
+def test_retry_returns_lease_lost_if_another_client_holds_lock(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", request_id="r1", ttl_ms=1_000)
+    locks.advance_ms(1_000)
+    locks.acquire_token("bob", "a")
+    assert locks.acquire("ann", "a", request_id="r1", ttl_ms=1_000) == LeaseLost(("a",))
+    assert locks.holders("a") == ["bob"]
+
+
 def test_retry_of_shared_grant_succeeds_after_upgrade(locks: MachineDriver) -> None:
     first = locks.acquire("ann", "a:s", request_id="r1")
     locks.acquire_token("ann", "a")
