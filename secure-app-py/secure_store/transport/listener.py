@@ -15,7 +15,7 @@ from secure_store.metrics import Metrics
 from secure_store.transport.tls import NODE_PROTOCOL, Tls
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.http.request import Request
+from secure_store.vendor.nodekit.http.health import healthz
 from secure_store.vendor.nodekit.http.routes import Handler, Route, StreamHandler
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.http.tls_listener import MAX_PENDING_HANDSHAKES, TlsListener
@@ -67,9 +67,6 @@ async def serve_links_only(
         if ssl_object is None or not tls.is_peer(ssl_object.getpeercert(True)):
             raise ApiError(403, "Peer certificate required")
         return await accept(request)
-
-    def healthz(request: Request) -> None:
-        request.respond(b'{"status":"alive"}')
 
     routes = (
         Route("GET", "/healthz", healthz, "", None),
