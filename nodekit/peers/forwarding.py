@@ -15,6 +15,7 @@ to that target fail with status 503.
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -25,7 +26,10 @@ from yarl import URL
 from ..config.nat import NO_NAT, Nat
 from ..http.errors import JSON, ApiError, Headers
 from ..http.request import Request
+from ..system.tasks import BackgroundTasks
 from .resolver import LazySession
+
+log = logging.getLogger(__name__)
 
 FORWARD_HEADER = "X-Forward"
 FORWARDED_TO_HEADER = (
@@ -83,7 +87,9 @@ class Forwarder:
         # With a connection limit, waiting requests could block the one that they wait for.
         self._session = LazySession(client_ssl, limit=0, timeout=aiohttp.ClientTimeout())
         self._targets: dict[str, _Target] = {}  # By URL.
-        self._monitors: set[asyncio.Task[None]] = set()
+        self._monitors = BackgroundTasks(
+            lambda error: log.error("monitoring a forwarding target failed", exc_info=error)
+        )
 
     async def forward(
         self, request: Request, url: str, extra_headers: Mapping[str, str] | None = None
@@ -156,9 +162,7 @@ class Forwarder:
         if target is None:
             loop = asyncio.get_running_loop()
             target = self._targets[url] = _Target(loop.time())
-            monitor = loop.create_task(self._monitor(url, target))
-            self._monitors.add(monitor)
-            monitor.add_done_callback(self._monitors.discard)
+            self._monitors.spawn(self._monitor(url, target))
         return target
 
     async def _monitor(self, url: str, target: _Target) -> None:
@@ -194,9 +198,5 @@ class Forwarder:
 
     async def close(self) -> None:
         """Fail the requests in flight with status 503, and close all connections."""
-        monitors = list(self._monitors)
-        for monitor in monitors:
-            monitor.cancel()
-        if monitors:
-            await asyncio.wait(monitors)
+        await self._monitors.stop()
         await self._session.close()

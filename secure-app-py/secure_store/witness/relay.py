@@ -21,6 +21,7 @@ from secure_store.config import Address
 from secure_store.vendor.nodekit.observability.request_log import log_limit
 from secure_store.vendor.nodekit.peers.dialing import connect_socket
 from secure_store.vendor.nodekit.peers.resolver import resolve
+from secure_store.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,9 @@ class Relay:
         self._max_connections = max_connections
         self._primary_id = ""
         self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(
+            lambda error: log.error("relaying a connection failed", exc_info=error)
+        )
         # The timeouts of all connections, and connection attempts, to the current primary.
         self._timeouts: set[asyncio.Timeout] = set()
 
@@ -63,19 +66,14 @@ class Relay:
         """Stop accepting clients, and close all connections."""
         if self._server is not None:
             self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.stop()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._tasks) >= self._max_connections:
+        if len(self._tasks.running) >= self._max_connections:
             log_limit("rejected a connection: the relay's connection limit is reached")
             writer.transport.abort()
             return
-        task = asyncio.create_task(self._serve(reader, writer), name="relay")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._serve(reader, writer))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Relay one client until both directions have ended, or until either side fails."""
