@@ -11,8 +11,8 @@ import socket
 from collections.abc import Sequence
 
 from secure_store.config import Address, Config
-from secure_store.transport.tls import Tls, covers, is_ip_address
-from secure_store.vendor.nodekit.config.addresses import parse_address
+from secure_store.transport.tls import Tls, covers
+from secure_store.vendor.nodekit.config.addresses import is_ip_address, parse_address
 from secure_store.vendor.nodekit.http.errors import Headers
 
 

@@ -37,6 +37,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
 from secure_store.config import Address, ConfigError, cert_command
+from secure_store.vendor.nodekit.config.addresses import is_ip_address
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
     load_certificate,
@@ -442,12 +443,3 @@ def covers(certificate_hosts: Sequence[str], host: str) -> bool:
         return str(ipaddress.ip_address(host)) in certificate_hosts
     name = host.lower()
     return name in certificate_hosts or f"*.{name.partition('.')[2]}" in certificate_hosts
-
-
-def is_ip_address(host: str) -> bool:
-    """Return whether a host is an IP address and not a name."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
