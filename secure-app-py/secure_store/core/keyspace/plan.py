@@ -8,7 +8,7 @@ operation fails, the whole write fails.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, assert_never
 
 import msgspec
 
@@ -435,9 +435,10 @@ def _plan_key_op(
     updated in place.
     """
     state = updated_states[op.key] if op.key in updated_states else view.head_state(op.key)
+    change: kv.KeyChange
     match op:
         case SetOp(key, value, expected, ttl_ms, newest):
-            put = kv.plan_set(
+            change = kv.plan_set(
                 state,
                 key,
                 value,
@@ -447,36 +448,30 @@ def _plan_key_op(
                 newest=newest,
                 has_condition=has_condition,
             )
-            updated_states[key] = kv.apply(state, put)
-            return put, put.version
         case CheckOp(_, expected):
             kv.check_version(state, expected, now_ms)
             return None, expected
         case DeleteOp(key, expected, version):
-            mark = kv.plan_delete(state, key, expected=expected, now_ms=now_ms, version=version)
-            updated_states[key] = kv.apply(state, mark)
-            return mark, mark.version
+            change = kv.plan_delete(state, key, expected=expected, now_ms=now_ms, version=version)
         case UndeleteOp(key, version):
-            mark = kv.plan_undelete(state, key, version)
-            updated_states[key] = kv.apply(state, mark)
-            return mark, mark.version
+            change = kv.plan_undelete(state, key, version)
         case DestroyOp(key, version):
-            destroy = kv.plan_destroy(state, key, version)
-            updated_states[key] = kv.apply(state, destroy)
-            return destroy, destroy.version
+            change = kv.plan_destroy(state, key, version)
         case SettingsOp(key, update):
             settings = update(
                 kv.DEFAULT_SETTINGS if state is None else state.settings or kv.DEFAULT_SETTINGS
             )
-            mark = MarkDeleted(key, 0, now_ms, settings)
-            updated_states[key] = kv.apply(state, mark)
-            return mark, 0
+            change = MarkDeleted(key, 0, now_ms, settings)
         case ExpireOp(key, version):
             return kv.plan_expiry(state, key, version, now_ms), version
         case ConsumeOp(key, value, max_uses):
             use = kv.plan_use(state, key, value, max_uses, now_ms)
             updated_states[key] = kv.apply(state, use)
             return use, 0
+        case _:
+            assert_never(op)
+    updated_states[op.key] = kv.apply(state, change)
+    return change, change.version
 
 
 def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
