@@ -158,6 +158,31 @@ class CacheResponse(msgspec.Struct, frozen=True, array_like=True, tag="remember"
     action: str = ""
 
 
+class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
+    """A cached response to a request with an idempotency key."""
+
+    request_hash: bytes
+    status: int
+    body: bytes
+    version: int
+    expires_ms: int
+    number: int = 0  # See `CacheResponse`.
+    action: str = ""  # See `CacheResponse`.
+
+    @classmethod
+    def from_change(cls, change: CacheResponse) -> StoredResponse:
+        """Build the stored form of a `CacheResponse` change."""
+        return cls(
+            change.request_hash,
+            change.status,
+            change.body,
+            change.version,
+            change.expires_ms,
+            change.number,
+            change.action,
+        )
+
+
 class AuditInfo(msgspec.Struct, frozen=True, array_like=True, tag="audited"):
     """The data for a write's entry in the audit log of `node`.
 

@@ -24,6 +24,7 @@ from secure_store.core.keyspace.changes import (
     PutPolicy,
     PutToken,
     RevokeToken,
+    StoredResponse,
     UseToken,
 )
 from secure_store.core.keyspace.idempotency import MAX_CACHED_RESPONSES
@@ -248,32 +249,8 @@ class OperationFailedError(Exception):
         self.report_index = True  # Whether the error response includes `index`.
 
 
-class CachedResponse(Protocol):
-    """A stored response to a request with an idempotency key."""
-
-    @property
-    def request_hash(self) -> bytes:
-        """Hash of the original request."""
-
-    @property
-    def body(self) -> bytes:
-        """The response body."""
-
-    @property
-    def version(self) -> int:
-        """The version to report in the `ETag` header, or 0."""
-
-    @property
-    def expires_ms(self) -> int:
-        """When the entry expires, in UTC milliseconds."""
-
-    @property
-    def number(self) -> int:
-        """The request's number if the entry belongs to a session, and otherwise 0."""
-
-    @property
-    def action(self) -> str:
-        """The request's audit action, or "" if that is unknown."""
+# A response is a change while its record is in memory, and a row once the record is applied.
+CachedResponse = CacheResponse | StoredResponse
 
 
 class HeadView(Protocol):

@@ -22,6 +22,7 @@ from secure_store.core.keyspace.changes import (
     PutToken,
     PutValue,
     RevokeToken,
+    StoredResponse,
     TokenChange,
     UseToken,
     decode_changes,
@@ -48,31 +49,6 @@ _MAX_SQL_PARAMETERS = 32  # Each count is a separate entry in the cache of prepa
 _decode_state = msgspec.msgpack.Decoder(KeyState).decode
 _decode_ms = msgspec.msgpack.Decoder(int).decode
 _decode_position = msgspec.msgpack.Decoder(Position).decode
-
-
-class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
-    """A cached response to a request with an idempotency key."""
-
-    request_hash: bytes
-    status: int
-    body: bytes
-    version: int
-    expires_ms: int
-    number: int = 0  # See `CacheResponse`.
-    action: str = ""  # See `CacheResponse`.
-
-    @classmethod
-    def from_change(cls, change: CacheResponse) -> StoredResponse:
-        """Build the stored form of a `CacheResponse` change."""
-        return cls(
-            change.request_hash,
-            change.status,
-            change.body,
-            change.version,
-            change.expires_ms,
-            change.number,
-            change.action,
-        )
 
 
 _decode_response = msgspec.msgpack.Decoder(StoredResponse).decode
