@@ -17,20 +17,19 @@ from dataclasses import dataclass
 
 import msgspec
 
-from secure_store.api.keys.operations import submit_write
+from secure_store.api.keys.operations import retry_conditional_write, submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.access.policy import Verb, contains_path, has_irregular_segment
 from secure_store.core.keyspace.internal_keys import MOUNTS_KEY
-from secure_store.core.keyspace.plan import OperationFailedError, SetOp
+from secure_store.core.keyspace.plan import SetOp
 from secure_store.vault.auth_methods import visible_methods
 from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields
 from secure_store.vault.fields import Description
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 ROOT_MOUNT = "secret"
-MAX_ATTEMPTS = 16
 # Vault uses these paths for its own APIs.
 RESERVED = ("sys", "auth", "identity", "cubbyhole")
 # The endpoints that are followed by the path of a secret. The only other one is `config`.
@@ -227,11 +226,10 @@ async def _update_enabled(
     request: RequestContext, update: Callable[[Mapping[str, str]], Mapping[str, str]]
 ) -> Response:
     """Replace the mount table, and start again if another request changed it first."""
-    for _ in range(MAX_ATTEMPTS):
+
+    async def attempt() -> Response:
         version, enabled = await _read_enabled(request)
-        try:
-            await submit_write(request, (SetOp(MOUNTS_KEY, _encode(update(enabled)), version),))
-        except OperationFailedError:
-            continue
+        await submit_write(request, (SetOp(MOUNTS_KEY, _encode(update(enabled)), version),))
         return NO_CONTENT
-    raise ApiError(503, "the mount table changes too often: try again", definite=True)
+
+    return await retry_conditional_write(attempt, "the mount table changes too often: try again")

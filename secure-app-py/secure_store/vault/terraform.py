@@ -24,7 +24,7 @@ from typing import Annotated
 import msgspec
 
 from secure_store.api.keys import large_values
-from secure_store.api.keys.operations import not_found, submit_write
+from secure_store.api.keys.operations import not_found, retry_conditional_write, submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import Dialect, RequestContext, Response
 from secure_store.api.schemas import (
@@ -36,7 +36,7 @@ from secure_store.api.schemas import (
 )
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
-from secure_store.core.keyspace.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
+from secure_store.core.keyspace.plan import CheckOp, DeleteOp, Op, SetOp
 from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded
@@ -44,7 +44,7 @@ from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded
 KEY_PREFIX = "terraform/"
 LOCK_SUFFIX = ".lock"
 MAX_STATE_BYTES = 32 << 20
-MAX_ATTEMPTS = 16
+CONTENTION_ERROR = "The lock changes too often"
 PAGE_SIZE = 1000
 # By default, Terraform retries a request only twice. The two pauses must outlast a failover.
 RETRY_AFTER_S = "3"
@@ -192,17 +192,16 @@ async def lock(request: RequestContext) -> Response:
     lock_id = (await read_large_json(request, _LockDocument)).ID
     document = await _compact_body(request, "lock")
     key = _authorize(request, "write", _locked_state_key(_state_key(request)))
-    for _ in range(MAX_ATTEMPTS):
+
+    async def attempt() -> Response:
         current_lock = await _read_lock(request, key + LOCK_SUFFIX)
         if current_lock.version:
             # A matching ID means that the holder is retrying after a lost response.
             return OK if current_lock.id == lock_id else Response(current_lock.document, 423)
-        try:
-            await submit_write(request, (SetOp(current_lock.key, document, expected=0),))
-        except OperationFailedError:
-            continue
+        await submit_write(request, (SetOp(current_lock.key, document, expected=0),))
         return OK
-    raise _contention_error()
+
+    return await retry_conditional_write(attempt, CONTENTION_ERROR)
 
 
 async def unlock(request: RequestContext) -> Response:
@@ -214,24 +213,24 @@ async def unlock(request: RequestContext) -> Response:
     request.action = "terraform/unlock"
     lock_id = (await read_large_json(request, _LockDocument)).ID if request.body else None
     key = _authorize(request, "write", _locked_state_key(_state_key(request)))
-    for _ in range(MAX_ATTEMPTS):
+
+    async def attempt() -> Response:
         current_lock = await _read_lock(request, key + LOCK_SUFFIX)
         if not current_lock.version:
             return OK
         if lock_id not in (None, current_lock.id):
             return Response(current_lock.document, 409)
-        try:
-            await submit_write(request, (DeleteOp(current_lock.key, current_lock.version),))
-        except OperationFailedError:
-            continue
+        await submit_write(request, (DeleteOp(current_lock.key, current_lock.version),))
         return OK
-    raise _contention_error()
+
+    return await retry_conditional_write(attempt, CONTENTION_ERROR)
 
 
 async def _change_state(request: RequestContext, key: str, *ops: Op) -> Response:
     """Apply `ops` if the caller holds the lock, or names no lock while the state is unlocked."""
     lock_id = request.query().get("ID", "")
-    for _ in range(MAX_ATTEMPTS):
+
+    async def attempt() -> Response:
         state_lock = await _read_lock(request, _locked_state_key(key) + LOCK_SUFFIX)
         if state_lock.version and state_lock.id != lock_id:
             return Response(state_lock.document, 423)
@@ -239,12 +238,10 @@ async def _change_state(request: RequestContext, key: str, *ops: Op) -> Response
         if lock_id and not state_lock.version:
             locks.append(await _find_lock(request, lock_id))
         checks = (CheckOp(held_lock.key, held_lock.version) for held_lock in locks)
-        try:
-            _, headers = await submit_write(request, (*checks, *ops), ignore_missing=True)
-        except OperationFailedError:  # The lock changed after it was read.
-            continue
+        _, headers = await submit_write(request, (*checks, *ops), ignore_missing=True)
         return Response(b"", 200, headers)
-    raise _contention_error()
+
+    return await retry_conditional_write(attempt, CONTENTION_ERROR)
 
 
 async def _find_lock(request: RequestContext, lock_id: str) -> _Lock:
@@ -312,7 +309,3 @@ async def _read_lock(request: RequestContext, lock_key: str) -> _Lock:
 async def _compact_body(request: RequestContext, field: str) -> bytes:
     """Return the whole body as a value to store. Raise ApiError 400 or 413."""
     return await run_offloaded(compact, bytes(await read_large_json(request, msgspec.Raw)), field)
-
-
-def _contention_error() -> ApiError:
-    return ApiError(503, "The lock changes too often", definite=True)

@@ -8,18 +8,17 @@ from typing import TypeVar
 import msgspec
 
 from secure_store.api.credentials.token_lifecycle import TokenSpec
+from secure_store.api.keys.operations import retry_conditional_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate
 from secure_store.api.service import Service
 from secure_store.core.access.policy import check_role_name
-from secure_store.core.keyspace.plan import OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 T = TypeVar("T")
 
 DEFAULT_TTL_MS = 32 * 86_400_000  # Vault's default for both the TTL and the maximum TTL.
-MAX_ATTEMPTS = 16
 
 
 class TokenSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,9 +75,4 @@ async def retry_on_conflict(
 ) -> T:
     """Run `attempt` on the primary, and repeat it if the data that it read has changed."""
     access.require_primary(context.service)
-    for _ in range(MAX_ATTEMPTS):
-        try:
-            return await attempt()
-        except OperationFailedError:
-            continue
-    raise ApiError(503, f"The {subject} changes too often", definite=True)
+    return await retry_conditional_write(attempt, f"The {subject} changes too often")

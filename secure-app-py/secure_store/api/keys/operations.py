@@ -16,6 +16,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import msgspec
 
@@ -62,7 +63,10 @@ from secure_store.vendor.nodekit.http.request import unquote_utf8
 from secure_store.vendor.nodekit.sessions import parse_key
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
+T = TypeVar("T")
+
 IDEMPOTENCY_TTL_MS = 24 * 3_600_000
+MAX_WRITE_ATTEMPTS = 16
 _encode = msgspec.json.Encoder().encode
 
 _VALUE_TEMPLATE = b'{"key":%s,"value":%s}'
@@ -270,6 +274,20 @@ async def submit_write(
     if result.version:
         headers += (("ETag", f'"{result.version}"'),)
     return result, headers
+
+
+async def retry_conditional_write(attempt: Callable[[], Awaitable[T]], contention_error: str) -> T:
+    """Run `attempt`, and repeat it if its write fails because the data that it read has changed.
+
+    Raises:
+        ApiError: Status 503 with `contention_error`, if all attempts have failed.
+    """
+    for _ in range(MAX_WRITE_ATTEMPTS):
+        try:
+            return await attempt()
+        except OperationFailedError:
+            continue
+    raise ApiError(503, contention_error, definite=True)
 
 
 def _read_idempotency_key(context: RequestContext) -> str | None:
