@@ -11,8 +11,6 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, asynccontextmanager
-from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -21,7 +19,6 @@ import pytest
 
 from nodekit.client.runtime.blocking import (
     Blocking,
-    enter_blocking,
     identity,
     run,
     signature_of,
@@ -29,12 +26,6 @@ from nodekit.client.runtime.blocking import (
     wrap_coroutine,
     wrap_iterator,
 )
-
-_held_names: ContextVar[tuple[str, ...]] = ContextVar("held_names", default=())
-
-
-class LostError(Exception):
-    """The resource that a block held has been lost."""
 
 
 class Client:
@@ -73,25 +64,6 @@ class Client:
         finally:
             self.log.append("count ended")
 
-    @asynccontextmanager
-    async def hold(self, name: str, *, lost: bool = False) -> AsyncIterator[tuple[str, ...]]:
-        """Yield the names held by this block and all enclosing blocks.
-
-        With `lost`, cancel the block after a moment and raise `LostError`, as a lost lock would.
-        """
-        _held_names.set((*_held_names.get(), name))
-        task = asyncio.current_task()
-        assert task is not None
-        if lost:
-            asyncio.get_running_loop().call_later(0.001, task.cancel)
-        try:
-            yield _held_names.get()
-        except asyncio.CancelledError:
-            raise LostError(name) from None
-        except BaseException as exc:
-            self.log.append(f"{name} left by {type(exc).__name__}")
-            raise
-
 
 class BlockingClient(Blocking[Client]):
     @signature_of(Client)
@@ -101,9 +73,6 @@ class BlockingClient(Blocking[Client]):
     greet = wrap_coroutine(Client.greet)
     disconnect = wrap_coroutine(Client.disconnect)
     count = wrap_iterator(Client.count, identity)
-
-    def hold(self, name: str, *, lost: bool = False) -> AbstractContextManager[tuple[str, ...]]:
-        return enter_blocking(self.inner().hold(name, lost=lost))
 
 
 @pytest.fixture
@@ -165,35 +134,6 @@ def test_closing_iterator_closes_async_generator(client: BlockingClient) -> None
     assert list(client.count(3)) == [0, 1, 2]
 
 
-def test_nested_blocks_share_context_variables(client: BlockingClient) -> None:
-    with client.hold("a") as outer, client.hold("b") as inner:
-        assert (outer, inner) == (("a",), ("a", "b"))
-
-
-def test_exception_reaches_context_manager_and_propagates(client: BlockingClient) -> None:
-    for error in (KeyError, KeyboardInterrupt, StopIteration):
-        with pytest.raises(error), client.hold("a"):
-            raise error
-    assert client.inner().log[1:] == [
-        "a left by KeyError",
-        "a left by KeyboardInterrupt",
-        "a left by StopIteration",
-    ]
-
-
-def test_canceled_block_raises_on_exit(client: BlockingClient) -> None:
-    finished_blocks = []
-
-    def work() -> None:
-        with client.hold("a", lost=True):
-            run(asyncio.sleep(0.01))
-            finished_blocks.append("block finished")
-
-    with pytest.raises(LostError):
-        work()
-    assert finished_blocks
-
-
 def test_call_from_background_loop_is_rejected(client: BlockingClient) -> None:
     async def call_on_loop() -> str:
         return client.greet("me")
@@ -232,12 +172,12 @@ def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
-def test_child_forked_inside_block_does_not_exit_context_manager(
+def test_child_forked_inside_block_and_loop_leaves_both_without_error(
     client: BlockingClient,
 ) -> None:
     pid, code = -1, 1
     try:
-        with client.hold("a"):
+        with client:
             for _ in client.count(2):
                 pid = os.fork()
                 break
@@ -270,15 +210,3 @@ client.inner()
     root = Path(__file__).parents[2]
     result = subprocess.run([sys.executable, "-c", program], cwd=root, capture_output=True)
     assert (result.returncode, result.stderr) == (0, b"")
-
-
-@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, KeyError])
-def test_error_on_exit_does_not_replace_the_exception_of_the_block(client, error) -> None:
-    def work() -> None:
-        with client.hold("a", lost=True):
-            run(asyncio.sleep(0.01))
-            raise error
-
-    with pytest.raises(error) as raised:
-        work()
-    assert "LostError" in raised.value.__notes__[0]

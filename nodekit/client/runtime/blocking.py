@@ -30,9 +30,8 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
-from contextvars import Context, copy_context
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
+from contextlib import AbstractAsyncContextManager
 from types import AsyncGeneratorType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
@@ -192,7 +191,7 @@ class Blocking(Wrapped[M]):
         with self._open_lock:
             client, self._client = self._client, None
         if client is not None:
-            submit(_exit(client, None)).result(within_s)
+            submit(_exit(client)).result(within_s)
 
     def __enter__(self) -> Self:
         with self._open_lock:
@@ -218,11 +217,8 @@ async def _enter(manager: AbstractAsyncContextManager[T]) -> T:
     return await manager.__aenter__()
 
 
-async def _exit(
-    manager: AbstractAsyncContextManager[Any], error: BaseException | None
-) -> bool | None:
-    traceback = error.__traceback__ if error is not None else None
-    return await manager.__aexit__(type(error) if error is not None else None, error, traceback)
+async def _exit(manager: AbstractAsyncContextManager[Any]) -> None:
+    await manager.__aexit__(None, None, None)
 
 
 # --- Method wrappers ---
@@ -344,86 +340,3 @@ async def _next(source: AsyncIterator[T]) -> tuple[T] | None:
         return (await anext(source),)
     except StopAsyncIteration:
         return None
-
-
-@contextmanager
-def enter_blocking(manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
-    """Enter an asynchronous context manager for the duration of a `with` block.
-
-    An exception from the block propagates even if the manager raises another one when it exits. A
-    child that is forked inside the block does not exit the manager, which belongs to the parent.
-    """
-    pid = os.getpid()
-    block = _BackgroundBlock(manager)
-    pending = _prepare(block.run())
-    try:
-        pending.start()
-        value, context = run(block.wait_until_entered())
-        # As with `async with`, the block sees context variables that the manager set.
-        for variable, manager_value in context.items():
-            if variable.get(None) is not manager_value:
-                variable.set(manager_value)
-        try:
-            yield value
-        except GeneratorExit:
-            raise  # An interrupt kept the `with` statement from exiting, so cancel the task.
-        except BaseException as error:
-            if os.getpid() != pid or not block.exit_with_error(pending, error):
-                raise
-        else:
-            if os.getpid() == pid:
-                block.request_exit(None)
-                pending.result()
-    finally:
-        if os.getpid() == pid and not block.is_exiting:
-            pending.cancel()
-
-
-class _BackgroundBlock(Generic[T]):
-    """An `async with` statement on the background loop, whose body runs in another thread.
-
-    One task enters and exits the manager, because the manager may store or cancel that task.
-    """
-
-    def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
-        self.is_exiting = False
-        self._manager = manager
-        self._entered: asyncio.Future[tuple[T, Context]]
-        self._exit_request: asyncio.Future[BaseException | None]
-
-    async def run(self) -> bool | None:
-        """Run the statement. Return a true value if the manager suppressed an exception."""
-        loop = asyncio.get_running_loop()
-        self._entered, self._exit_request = loop.create_future(), loop.create_future()
-        try:
-            value = await self._manager.__aenter__()
-        except BaseException as exc:
-            if not self._entered.done():
-                self._entered.set_exception(exc)
-            raise
-        set_result_if_pending(self._entered, (value, copy_context()))
-        try:
-            error = await self._exit_request
-        except asyncio.CancelledError as cancelled:
-            if not await _exit(self._manager, cancelled):
-                raise
-            return True
-        return await _exit(self._manager, error)
-
-    async def wait_until_entered(self) -> tuple[T, Context]:
-        """Return the result of `__aenter__`, and a copy of the task's context variables."""
-        return await self._entered
-
-    def request_exit(self, error: BaseException | None) -> None:
-        shared_loop().call_soon(set_result_if_pending, self._exit_request, error)
-        self.is_exiting = True
-
-    def exit_with_error(self, pending: Pending[bool | None], error: BaseException) -> bool:
-        """Pass the block's exception to the manager, and return whether it was suppressed."""
-        self.request_exit(error)
-        try:
-            return bool(pending.result())
-        except Exception as exit_error:  # noqa: BLE001 - recorded on the exception that propagates
-            if exit_error is not error:
-                error.add_note(f"Leaving the block also raised {exit_error!r}")
-            return False
