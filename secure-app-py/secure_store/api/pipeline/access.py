@@ -19,11 +19,10 @@ from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.plan import OperationFailedError, UseTokenOp, Write
+from secure_store.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 REALM = 'Bearer realm="secure-store"'
-UNAUTHORIZED = "Authorization token required or invalid"
-FORBIDDEN = "Insufficient permissions"
 ESCALATION = "the requested roles have more permissions than this token"
 INVALID_LOGIN = "Invalid role ID or secret ID"
 INVALID_JWT = "Invalid JWT"

@@ -6,7 +6,6 @@ An *anchor* is a signed checkpoint of a node's audit log that its peer stores.
 from __future__ import annotations
 
 import os
-import ssl
 import urllib.request
 from collections.abc import Sequence
 from contextlib import closing
@@ -36,7 +35,7 @@ from secure_store.storage.audit.audit_files import raw_lines, segments
 from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.cli import progress
-from secure_store.vendor.nodekit.config.tls import load_trusted
+from secure_store.vendor.nodekit.config.tls import client_context
 
 audit_group = Group(
     "audit",
@@ -212,10 +211,8 @@ def _fetch_anchors(url: str, certificate: str) -> bytes:
     token = os.environ.get(TOKEN_VARIABLE)
     if not token:
         raise ConfigError(f"--peer requires a token in {TOKEN_VARIABLE}, which is not set")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = client_context(expand_path(certificate))
     context.check_hostname = False  # The pinned certificate is the only trust anchor.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    load_trusted(context, expand_path(certificate))
     request = urllib.request.Request(  # noqa: S310 - https_url has checked the scheme
         url + "/audit/anchors", headers={"Authorization": f"Bearer {token}"}
     )
