@@ -93,9 +93,8 @@ class KeyListing:
         If the members disagreed on the assignment, a key could be missing from every part.
         """
         if self._scope_id() == request.scope:
-            with suppress(
-                StoreUnavailableError
-            ):  # The file is busy or damaged. The caller retries.
+            # If the file is busy or damaged, the response has no keys, and the caller retries.
+            with suppress(StoreUnavailableError):
                 keys = await self._memory.loader.list_keys(request.prefix, request.after, PAGE_SIZE)
                 if self._scope_id() == request.scope:
                     return KeysResponse(request.request_id, keys, now_ms())
