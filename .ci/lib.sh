@@ -55,10 +55,10 @@ step_with() {
   if command -v "$program" >/dev/null; then step "$@"; else skip "$*" "$program is not installed"; fi
 }
 
-# in_background FUNCTION: start a function in a process group of its own, and collect its output.
+# in_background FUNCTION [ARGUMENT...]: start a function in a process group of its own, and collect its output.
 in_background() {
   set -m
-  "$1" >"$BACKGROUND_LOG" 2>&1 </dev/null &
+  "$@" >"$BACKGROUND_LOG" 2>&1 </dev/null &
   background_pid=$!
   set +m
 }
