@@ -94,7 +94,10 @@ async def test_emptied_primary_names_the_promotion_of_its_replica(pair: Simulate
     assert a.node.directory.lifecycle.reason is Gap.PEER_IS_REPLICA
     reason = (await pair.get(a, "/readyz")).json["reason"]
     (arguments,) = re.findall(r"`.* promote (.*)`", reason)
-    options = promote_command.make_context("promote", shlex.split(arguments)).params
+    lexer = shlex.shlex(arguments, posix=True)
+    lexer.whitespace_split = True
+    lexer.escape = ""  # On Windows, the command is for PowerShell, and its paths have backslashes.
+    options = promote_command.make_context("promote", list(lexer)).params
     assert options["url"] == (pair.url(b),)
     assert str(b.files / "pinned.crt") in options["cert"]
     # This pair has real tokens and non-loopback addresses.

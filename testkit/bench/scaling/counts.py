@@ -121,7 +121,11 @@ def count(service: str, size: int) -> Counts:
             single = await count_writes(workload, 1, SINGLE_CALLS)
             return Counts(idle, single, await count_writes(workload, callers, CALLS_PER_TASK))
 
-    with tempfile.TemporaryDirectory() as root, meter.installed(LAYOUTS[service].package):
+    # Simulated nodes end with their files open, so Windows cannot delete those files.
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root,
+        meter.installed(LAYOUTS[service].package),
+    ):
         counts: Counts = (
             simulation.simulate(0, Path(root), script, size=size, is_started=False)
             if service == "queue"
