@@ -59,7 +59,7 @@ jobs:
   # The gate for each change, and the release run on the schedule or on request.
   pipeline:
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 30 || 150 }}
+    timeout-minutes: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 30 || 240 }}
     container:
       image: python:3.11-bookworm
       # The fault tests create network namespaces and mount small file systems.
