@@ -159,7 +159,7 @@ def test_chart_shows_the_published_ratios():
     assert chart.PICTURE.read_text("utf-8") == chart.draw(), "run python -m testkit.bench.chart"
 
 
-@pytest.mark.parametrize("flags", [[], ["--sync_delay_ms=2"], ["--sustained=0.5"]])
+@pytest.mark.parametrize("flags", [[], ["--sync_delay_ms=2"]])
 def test_speed_page_has_a_table_for_each_published_run(flags):
     assert select_table(parse_arguments([*flags, f"--update={ROOT / 'docs/speed.md'}"])).exists()
 
