@@ -95,7 +95,9 @@ def test_only_redelivered_messages_lose_their_lease(tmp_path: Path) -> None:
 
 def test_all_messages_of_an_unknown_delivery_lose_their_lease(tmp_path: Path) -> None:
     async def handler(world: World, messages: list[Message]) -> None:
-        world.machines[0].erase()
+        # A killed simulated node still has its files open, so Windows could not delete them.
+        world.machines[0].kill()
+        world.machines[0].directory = tmp_path / "empty"
         world.machines[0].start()
         assert await ack_outcomes(messages) == [LeaseLost] * 3
 

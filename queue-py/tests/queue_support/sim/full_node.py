@@ -12,7 +12,7 @@ the power fails.
 from __future__ import annotations
 
 import os
-import tempfile
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
@@ -141,10 +141,9 @@ class Machine:
         return Hello(self.position, f"n{self.index}", self.addr, "sim", self.node.incarnation)
 
     def erase(self) -> None:
-        """Kill the node and replace its disk with an empty one."""
+        """Kill the node and erase its disk."""
         self.kill()
-        # A killed simulated node still has its files open, so Windows could not delete them.
-        self.directory = Path(tempfile.mkdtemp(prefix="data", dir=self.directory.parent))
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def kill(self, *, power: bool = False) -> None:
         if self.process is None:
