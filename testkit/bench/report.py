@@ -68,9 +68,9 @@ def format_number(value: float) -> str:
     return f"{value:.1f}" if value >= 1 else f"{value:#.2g}"
 
 
-def format_spread(values: Sequence[float], show: Callable[[float], str] = format_number) -> str:
+def format_spread(values: Sequence[float]) -> str:
     """Format the median, and the range if there are several values."""
-    return show(statistics.median(values)) + _format_range(values, show)
+    return format_number(statistics.median(values)) + _format_range(values, format_number)
 
 
 def _format_range(values: Sequence[float], show: Callable[[float], str]) -> str:
