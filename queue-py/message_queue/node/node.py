@@ -28,7 +28,7 @@ from typing import Any
 
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
-from message_queue.core.messages import RING_PARTITION, Copy, DiskState, PeerMessage
+from message_queue.core.messages import RING_PARTITION, Copies, Copy, DiskState, PeerMessage
 from message_queue.core.operations import (
     Cancel,
     ChangeRing,
@@ -67,6 +67,7 @@ from message_queue.node.lifecycle.recovery import (
     withdraw_copy,
 )
 from message_queue.node.lifecycle.repair import OpenDirectory
+from message_queue.node.pacing.page_turns import PageTurns
 from message_queue.node.pacing.spare_buffer import SpareBuffer
 from message_queue.node.pacing.sync_gathering import SyncGatherer
 from message_queue.node.pacing.tick_schedule import IDLE_TICK_MS, TickSchedule
@@ -160,6 +161,7 @@ class QueueNode:
         )
         self.disk: DiskMonitor = DiskMonitor(self.store, metrics, events)
         self._peer_reader = PeerReader(self.store, self.spawn, self._on_page_read)
+        self._received_pages = PageTurns(self.spawn)
         self._proposer = Proposer(self)
         self._sync_gatherer = SyncGatherer(self.position, self.store.log.hold)
         self.flush_soon = self._proposer.add
@@ -503,8 +505,23 @@ class QueueNode:
                 self.router.forwards.on_response(position, message.number, message.response)
             elif type(message) is ForwardCancel:
                 self._forward_handler.cancel(position, message.number)
+            elif type(message) is Copies:
+                store_page = partial(self._store_page, position, incarnation, message)
+                self._received_pages.add(position, message.partition, store_page)
             else:
                 core_messages.append(message)
+        self._pass_to_core(position, incarnation, core_messages)
+
+    async def _store_page(self, position: int, incarnation: int, page: Copies) -> None:
+        """Store a page after one chunk of every takeover, because clients wait for those."""
+        async with self._takeover_turn:
+            await asyncio.sleep(0)
+        if position in self.links.connected:  # The core would regard a lost peer as alive again.
+            self.scheduler.step(self._pass_to_core, position, incarnation, [page])
+
+    def _pass_to_core(
+        self, position: int, incarnation: int, core_messages: list[PeerMessage]
+    ) -> None:
         if not self.store.log.space.has_space(AMPLE_SPACE_BYTES):
             core_messages = self.disk.drop_unstorable(core_messages)
         if core_messages and not self.is_suspended:

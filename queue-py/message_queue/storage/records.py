@@ -13,7 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
-from itertools import accumulate
+from itertools import accumulate, groupby
 from operator import attrgetter
 from typing import Final, assert_never, final
 
@@ -92,17 +92,23 @@ def stored_runs(record: LogRecord | Moved) -> Iterator[StoredRun]:
                         partition, pack_lsn(epoch, entry.seq), entry.meta, size, entry.body
                     )
         case CopyRecord(partition, _, copies) | Moved(partition, copies):
-            for copy in copies:
-                size = array("I", (len(copy.body),))
-                yield StoredRun(
-                    partition, pack_lsn(copy.epoch, copy.seq), copy.meta, size, copy.body
-                )
+            for _, run in groupby(enumerate(copies), _run_key):
+                puts = [copy for _, copy in run]
+                bodies = [copy.body for copy in puts]
+                lsn, sizes = pack_lsn(puts[0].epoch, puts[0].seq), array("I", map(len, bodies))
+                yield StoredRun(partition, lsn, puts[0].meta, sizes, b"".join(bodies))
         case EpochRecord() | SealRecord() | WithdrawRecord() | ClockRecord() | CheckpointRecord():
             return
         case ReleaseRecord():
             return
         case _:
             assert_never(record)
+
+
+def _run_key(numbered_copy: tuple[int, Copy]) -> tuple[int, int, bytes]:
+    """Return a key that adjacent copies share if they belong to one run."""
+    index, copy = numbered_copy
+    return copy.epoch, copy.seq - index, copy.meta
 
 
 def replay_cost(record: LogRecord | Moved) -> int:

@@ -301,7 +301,8 @@ class Store:
         self, state: PartitionState, lsn: int, locator: int, meta: bytes, sizes: array[int]
     ) -> None:
         epoch, first = unpack_lsn(lsn)
-        if len(sizes) > 1 and state.held.covers(epoch, first, first + len(sizes) - 1):
+        span = epoch, first, first + len(sizes) - 1
+        if len(sizes) > 1 and (state.held.covers(*span) or state.copied.covers(*span)):
             self._index.put_run(state.partition, lsn, locator, meta, sizes)
             return
         for offset, size in enumerate(sizes):

@@ -12,6 +12,8 @@ from message_queue.core.messages import (
     Ack,
     Append,
     AppendRecord,
+    Copy,
+    CopyRecord,
     LogEntry,
     Put,
     Puts,
@@ -77,6 +79,23 @@ def test_every_body_is_found_by_lsn(history: list[LogEntry]) -> None:
         assert puts.find(3, lsn) == expected.pop(lsn, None)
         assert puts.find(4, lsn) is None
     assert not expected
+
+
+@settings(max_examples=100, deadline=None)
+@given(
+    st.dictionaries(
+        st.tuples(st.sampled_from([EPOCH, EPOCH + 1]), st.integers(1, 8)),
+        st.tuples(st.sampled_from([b"m", b""]), st.binary(max_size=9)),
+    ),
+    st.sampled_from([sorted, list]),
+)
+def test_every_copied_body_is_found_by_lsn(expected, order) -> None:
+    puts = RecordPuts(
+        CopyRecord(3, EPOCH, tuple(Copy(*at, *expected[at]) for at in order(expected)))
+    )
+    for epoch in (EPOCH, EPOCH + 1):
+        for seq in range(10):
+            assert puts.find(3, epoch << 40 | seq) == expected.get((epoch, seq))
 
 
 def test_inconsistent_sizes_are_rejected_from_peers_and_files() -> None:

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from message_queue.core.replication.election import Fetch
+from message_queue.node.node import QueueNode
+from message_queue.node.partition import peer_reads
 from queue_support.sim.servers import ServerCluster, simulate
 from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
 
@@ -63,6 +66,38 @@ def test_work_is_linear_in_the_missed_writes(tmp_path: Path, event: str) -> None
     small = count_event(tmp_path / "small", event, 40)
     large = count_event(tmp_path / "large", event, 40 * DATA_FACTOR)
     check_scaling(small, large)
+
+
+def test_node_stores_one_limited_page_in_each_loop_iteration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_copies, this_iteration, totals = Fetch.on_copies, [], []
+    on_batch, unread = QueueNode.on_batch, []
+
+    def receive_as_if_busy(*frame) -> None:
+        if not unread:
+            asyncio.get_running_loop().call_later(0.02, read_all)
+        unread.append(frame)
+
+    def read_all() -> None:
+        while unread:
+            on_batch(*unread.pop(0))
+
+    def count_puts(fetch, sender, page) -> None:
+        asyncio.get_running_loop().call_soon(this_iteration.clear)
+        this_iteration.extend(page.copies)
+        totals.append(len(this_iteration))
+        on_copies(fetch, sender, page)
+
+    async def script(cluster: ServerCluster) -> None:
+        await miss_writes(cluster, 150)
+        monkeypatch.setattr(QueueNode, "on_batch", receive_as_if_busy)
+        monkeypatch.setattr(Fetch, "on_copies", count_puts)
+        await start_event(cluster, "restart")
+
+    monkeypatch.setattr(peer_reads, "MAX_PAGE_PUTS", peer_reads.READ_BATCH_SIZE)
+    simulate(1, tmp_path, script)
+    assert max(totals) == peer_reads.READ_BATCH_SIZE
 
 
 def test_slow_reads_for_a_returning_node_do_not_pile_up(tmp_path: Path) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from message_queue.core.messages import Copy
 from message_queue.core.replication import ReadRequest
 from message_queue.core.sequence_sets import Spans
+from message_queue.node.pacing.page_turns import PageTurns
 from message_queue.node.partition.body_reader import Spawn
 from message_queue.storage.store import Store
 
@@ -18,14 +20,12 @@ log = logging.getLogger("message_queue.node.peer_reads")
 
 READ_BATCH_SIZE: Final = 64
 """The number of puts in one read. A page can exceed its size limit by one such batch."""
+MAX_PAGE_PUTS: Final = 2_048
+"""The peer stores a page without yielding, and its cost grows with the number of puts."""
 
 
 class PeerReader:
     """The reader of all pages that this node's peers request.
-
-    It reads one page at a time, so that a peer that copies every partition leaves most of the event
-    loop and of the connection to clients and heartbeats. A peer repeats a request that has waited
-    too long. The repetition replaces the waiting request, so the work cannot pile up.
 
     Args:
         store: The store that holds the puts.
@@ -40,25 +40,18 @@ class PeerReader:
         on_read: Callable[[ReadRequest, tuple[Copy, ...], Spans], None],
     ) -> None:
         self._store = store
-        self._spawn = spawn
         self._on_read = on_read
-        self._turn = asyncio.Lock()
-        self._waiting: dict[tuple[int, int], ReadRequest] = {}
-        """The latest request of each (peer, partition) whose read has not started."""
+        self._turns = PageTurns(spawn)
 
     def add(self, request: ReadRequest) -> None:
         """Schedule a read."""
-        key = request.to, request.partition
-        if key not in self._waiting:
-            self._spawn(self._serve(key))
-        self._waiting[key] = request
+        self._turns.add(request.to, request.partition, partial(self._serve, request))
 
-    async def _serve(self, key: tuple[int, int]) -> None:
-        async with self._turn:
-            try:
-                await self._read_page(self._waiting.pop(key))
-            except OSError as error:  # The peer will repeat its request.
-                log.error("cannot read the log: %s", error)
+    async def _serve(self, request: ReadRequest) -> None:
+        try:
+            await self._read_page(request)
+        except OSError as error:  # The peer will repeat its request.
+            log.error("cannot read the log: %s", error)
 
     async def _read_page(self, request: ReadRequest) -> None:
         """Read about `request.max_bytes` of the first puts that a peer has requested."""
@@ -69,7 +62,11 @@ class PeerReader:
         unread = (
             (epoch, seq) for epoch, first, last in request.wanted for seq in range(first, last + 1)
         )
-        while size < request.max_bytes and (lsns := list(islice(unread, READ_BATCH_SIZE))):
+        while (
+            size < request.max_bytes
+            and len(copies) < MAX_PAGE_PUTS
+            and (lsns := list(islice(unread, READ_BATCH_SIZE)))
+        ):
             bodies, damaged = await self._store.read(request.partition, lsns)
             copies += [Copy(*body) for body in bodies]
             unreadable += [(epoch, seq, seq) for epoch, seq in damaged]
