@@ -7,10 +7,10 @@ connections.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
+from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -181,17 +181,16 @@ class Database(StateTables):
         """Return the index of the stored rows, which `check_rows` must have verified."""
         index = RowIndex()
         tables = ("meta", "keys", "vals", "tokens", "policies", "remembered")
-        sources: list[tuple[str, str, Callable[[Any], object]]] = [
-            *((table, HEADER_SQL, index.add_row) for table in tables),
-            ("keys", "key", index.add_key),
-            ("remembered", "name", index.add_response),
-        ]
-        for table, column, add in sources:
-            rows = self.db.execute(f"SELECT {column} FROM {table}")  # noqa: S608 - constants
-            while page := rows.fetchmany(_INDEX_PAGE_ROWS):
-                for (value,) in page:
-                    add(value)
-                index.commit()
+        headers_sql = " UNION ALL ".join(f"SELECT {HEADER_SQL} FROM {table}" for table in tables)  # noqa: S608 - constants
+        index.load(
+            map(itemgetter(0), self.db.execute(headers_sql)),
+            map(itemgetter(0), self.db.execute("SELECT key FROM keys")),
+        )
+        names = self.db.execute("SELECT name FROM remembered")
+        while page := names.fetchmany(_INDEX_PAGE_ROWS):
+            for (name,) in page:
+                index.add_response(name)
+            index.commit()
         return index
 
     def _iter_row_headers(self) -> Iterator[tuple[bytes, bytes]]:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import threading
 from bisect import bisect_right
 from collections.abc import Iterable
+from itertools import islice
 
 MEMBER_BYTES = 10
 MAX_BLOCK_BYTES = 2048
 _BUCKETS = 1 << 14
+_INITIAL_BLOCK_NAMES = 48
 _SEPARATOR = b"\xff"  # UTF-8 never contains this byte.
 
 
@@ -41,6 +43,13 @@ class RandomSet:
         self._buckets[data[self._offset] << 6 | data[self._offset + 1] >> 2] += data[self._stored]
         self._count += 1
 
+    def add_all(self, members: Iterable[bytes]) -> None:
+        """Add many members, in less time than with `add`."""
+        buckets, offset, stored = self._buckets, self._offset, self._stored
+        for data in members:
+            buckets[data[offset] << 6 | data[offset + 1] >> 2] += data[stored]
+            self._count += 1
+
     def discard_all(self, members: Iterable[bytes]) -> None:
         """Remove the members that are present."""
         buckets, offset, stored = self._buckets, self._offset, self._stored
@@ -54,12 +63,16 @@ class RandomSet:
 class NameSet:
     """A set of names with range queries. Each name takes its length in UTF-8, plus one byte."""
 
-    def __init__(self) -> None:
+    def __init__(self, distinct_names: Iterable[str] = ()) -> None:
         self._lock = threading.Lock()
         # Block `i` contains the names from `_starts[i]` up to `_starts[i + 1]`, in any order. Each
         # name is between two separators.
         self._starts = [b""]
         self._blocks = [bytearray(_SEPARATOR)]
+        encoded = iter(sorted(map(str.encode, distinct_names)))
+        while names := list(islice(encoded, _INITIAL_BLOCK_NAMES)):
+            self._starts.append(names[0])
+            self._blocks.append(_join(names))
 
     def __contains__(self, name: str) -> bool:
         encoded = name.encode()

@@ -15,6 +15,7 @@ before the commit and added after it. If a whole commit falls between a read and
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from itertools import pairwise
 
 from secure_store.storage.integrity.compact_sets import MEMBER_BYTES, NameSet, RandomSet
@@ -78,6 +79,11 @@ class RowIndex:
         return not missing or (len(keys) == limit and min(missing) > keys[-1])
 
     # Changes
+
+    def load(self, headers: Iterable[bytes], keys: Iterable[str]) -> None:
+        """Fill a new index with committed rows. Clients wait for this while a node starts."""
+        self._nonces.add_all(filter(None, headers))
+        self._keys = NameSet(keys)
 
     def add_row(self, ciphertext: bytes) -> None:
         """Record a new row."""

@@ -54,9 +54,12 @@ def scan(database: Database) -> str:
     return scan.damage
 
 
-def test_name_set_matches_a_set(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("initial_names", [0, 1, 500])
+def test_name_set_matches_a_set(monkeypatch: pytest.MonkeyPatch, initial_names: int) -> None:
     monkeypatch.setattr(compact_sets, "MAX_BLOCK_BYTES", 16)
-    rng, names, model = Random(1), compact_sets.NameSet(), set[str]()
+    rng = Random(1)
+    model = {"".join(rng.choices("a\0é😀", k=rng.randint(1, 4))) for _ in range(initial_names)}
+    names = compact_sets.NameSet(model)
     for _ in range(3000):
         name = "".join(rng.choices("a\0é😀", k=rng.randint(1, 4)))
         assert (name in names) == (name in model)
