@@ -178,6 +178,11 @@ class _StoreCluster(RoutineCluster):
         await self.cluster.nodes[SPARE].wait_url(
             self.cluster.url(SPARE, "/healthz"), tls=self.cluster.tls
         )
+
+        async def continues_alone() -> bool:
+            return (await get_json(self.cluster, primary, "/replication")).get("in_step") is False
+
+        await until(continues_alone, "the primary to continue alone")
         await self.stop(primary)
         self.start(primary)
 
