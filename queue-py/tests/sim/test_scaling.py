@@ -93,7 +93,7 @@ def test_node_stores_one_limited_page_in_each_loop_iteration(
         await miss_writes(cluster, 150)
         monkeypatch.setattr(QueueNode, "on_batch", receive_as_if_busy)
         monkeypatch.setattr(Fetch, "on_copies", count_puts)
-        await start_event(cluster, "restart")
+        await start_event(cluster, "new member")
 
     monkeypatch.setattr(peer_reads, "MAX_PAGE_PUTS", peer_reads.READ_BATCH_SIZE)
     simulate(1, tmp_path, script)
