@@ -76,6 +76,7 @@ from message_queue.node.partition.lease_sharing import LeaseSharing
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.partition.peer_reads import PeerReader
+from message_queue.node.partition.reclaiming import Reclaimer
 from message_queue.node.partition.takeover import Takeover, choose_tag
 from message_queue.node.ring.bootstrap import RingAssignment
 from message_queue.node.ring.membership import ClusterMembership
@@ -162,6 +163,7 @@ class QueueNode:
         self.disk: DiskMonitor = DiskMonitor(self.store, metrics, events)
         self._peer_reader = PeerReader(self.store, self.spawn, self._on_page_read)
         self._received_pages = PageTurns(self.spawn)
+        self._reclaimer = Reclaimer()
         self._proposer = Proposer(self)
         self._sync_gatherer = SyncGatherer(self.position, self.store.log.hold)
         self.flush_soon = self._proposer.add
@@ -398,6 +400,7 @@ class QueueNode:
         if leader is not None and leader.machine.epoch == lost.epoch:
             del self.leaders[lost.partition]
             leader.end(lost.clean)
+            self._reclaimer.add(leader.machine.memory_bytes)
         self.notify_change()
 
     async def _on_leadership_acquired(self, acquired: LeadershipAcquired) -> None:

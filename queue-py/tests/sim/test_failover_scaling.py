@@ -1,12 +1,15 @@
-"""The work of a failover at two sizes of the backlog."""
+"""The work of a failover at two sizes of the backlog, and the memory that it leaves."""
 
 from __future__ import annotations
 
+import gc
+import weakref
 from pathlib import Path
 
 import pytest
 
 from message_queue.core.operations import NewMessage, Produce, ShowQueue
+from message_queue.node.partition.reclaiming import DELAY_S
 from queue_support.sim.scripted import ScriptedCluster, run_script
 from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
 
@@ -67,3 +70,24 @@ def test_failover_is_linear_in_groups_delays_and_ttls(tmp_path: Path, is_planned
     check_scaling(small, large)
     # Elections take a fixed amount of work, which would hide much of the growth from that check.
     assert large.calls - small.calls < MAX_CALLS_PER_ENTRY * (counts[1] - counts[0])
+
+
+def test_former_owner_frees_its_delivery_state(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for _ in range(5):
+            await cluster.call(Produce("q", tuple(map(not_plain, range(BATCH_SIZE)))))
+        owner = cluster.roles("q")[0]
+        await owner.stop()
+        partition = (await cluster.call(ShowQueue("q")))["partition"]
+        successor = cluster.roles("q")[0].node
+        state = weakref.ref(successor.leaders[partition].machine)
+        owner.start()
+        await cluster.until(lambda: partition not in successor.leaders)
+        await cluster.sleep(DELAY_S + 1)
+        assert state() is None
+
+    gc.disable()  # A real node almost never starts a full collection by itself.
+    try:
+        run_script(tmp_path, script)
+    finally:
+        gc.enable()

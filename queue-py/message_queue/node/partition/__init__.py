@@ -7,6 +7,7 @@ partition_leader.py   connecting the delivery machine to clients, the disk and t
 batching.py           proposing many operations together
 body_reader.py        loading bodies from memory or from the log
 takeover.py           rebuilding the delivery machine after an election
+reclaiming.py         freeing that machine after a handover
 lease_sharing.py      sending the consumer leases to possible successors
 dead_letters.py       moving messages to a dead-letter queue and back
 memory_budget.py      limiting the memory for messages
