@@ -38,6 +38,7 @@ class Inspector:
         self._logs = logs.LogScanner(production.workspace.secrets)
         self._usage_by_role: dict[str, list[resources.Usage]] = defaultdict(list)
         self._usage_by_process: dict[str, list[resources.Usage]] = defaultdict(list)
+        self._warm_usage: dict[str, resources.Usage] = {}
         self._worker_exits = 0
         self._celery_may_stop_until_s = 0.0
         self._last_inspection_s = time.monotonic()
@@ -65,7 +66,9 @@ class Inspector:
         self._check_logs(may_stop_celery=self._last_inspection_s < self._celery_may_stop_until_s)
         self._last_inspection_s = time.monotonic()
         # Two releases need different amounts, and the missed writes add to the data.
-        if step not in (*UPGRADES, *MISSED_WRITES):
+        if step in MISSED_WRITES:
+            self._record_warm_usage(step.service)
+        elif step not in UPGRADES:
             await asyncio.to_thread(self._check_resources)
 
     async def _wait_for_application(self) -> None:
@@ -138,15 +141,22 @@ class Inspector:
             log = store.audit_files.get(node, node.data_dir / "audit/audit.log")
             logs.check_secrets(log, log.read_text(), store.workspace.secrets)
 
+    def _record_warm_usage(self, service: str) -> None:
+        nodes = self._production.services[service].all_nodes
+        sizes = [resources.measure_process(node.process.pid)["memory MiB"] for node in nodes]
+        self._warm_usage[f"the largest {service} node"] = {"memory MiB": max(sizes)}
+        self.summary[f"memory MiB of {service} after the missed writes"] = f"{max(sizes):.0f}"
+
     def _check_resources(self) -> None:
         """Check each process, and each role, because a restart would hide a process's growth."""
         usages = {
-            name: [self._measure(name, process)]
+            name: [self._measure(name, name, process)]
             for name, process in self._production.application.processes.items()
         }
         for name, service in self._production.services.items():
-            usages[f"the largest {name} node"] = [
-                self._measure(f"{name} node {node.id}", node.process)
+            role = f"the largest {name} node"
+            usages[role] = [
+                self._measure(role, f"{name} node {node.id}", node.process)
                 | resources.measure_disk(node.data_dir)
                 for node in service.all_nodes
             ]
@@ -154,10 +164,12 @@ class Inspector:
             self._usage_by_role[role].append(
                 {key: max(usage[key] for usage in group) for key in group[0]}
             )
-            self.summary[role] = resources.check(role, self._usage_by_role[role])
+            self.summary[role] = resources.check(
+                role, self._usage_by_role[role], self._warm_usage.get(role)
+            )
 
-    def _measure(self, name: str, process: NodeProcess) -> dict[str, float]:
+    def _measure(self, role: str, name: str, process: NodeProcess) -> dict[str, float]:
         name, usage = f"{name} (process {process.pid})", resources.measure_process(process.pid)
         self._usage_by_process[name].append(usage)
-        resources.check(name, self._usage_by_process[name])
+        resources.check(name, self._usage_by_process[name], self._warm_usage.get(role))
         return usage

@@ -114,6 +114,13 @@ def test_growth_fails_but_a_spike_does_not(resource):
         resources.check("node", [{resource: 50 + step} for step in range(60)])
 
 
+def test_growth_counts_only_above_the_warm_level():
+    samples = [{"memory MiB": 100}] * 5 + [{"memory MiB": 150}] * 5
+    resources.check("node", samples, {"memory MiB": 126})
+    with pytest.raises(AssertionError, match="memory"):
+        resources.check("node", samples, {"memory MiB": 125})
+
+
 def test_leaked_descriptors_are_measured():
     with ExitStack() as files:
         samples = []

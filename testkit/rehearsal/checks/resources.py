@@ -37,8 +37,12 @@ def measure_disk(mount_point: Path) -> dict[str, float]:
     return {"disk MiB": shutil.disk_usage(mount_point).used / 2**20}
 
 
-def check(name: str, samples: Sequence[Usage]) -> str:
-    """Compare the medians of the first and the last third of the samples, and describe them."""
+def check(name: str, samples: Sequence[Usage], warm: Usage | None = None) -> str:
+    """Compare the medians of the first and the last third of the samples, and describe them.
+
+    `warm` is what a node has needed to serve and copy the preloaded data. A restarted node has
+    empty caches and may own nothing, so its return to that level does not count as growth.
+    """
     if len(samples) < MIN_SAMPLES:
         return "too few samples"
     third, descriptions = len(samples) // 3, []
@@ -46,5 +50,6 @@ def check(name: str, samples: Sequence[Usage]) -> str:
         early = median(sample[resource] for sample in samples[:third])
         late = median(sample[resource] for sample in samples[-third:])
         descriptions.append(f"{resource} {early:.0f} -> {late:.0f}")
-        assert late - early <= ALLOWED_GROWTH[resource], f"{name} keeps growing: {descriptions[-1]}"
+        growth = late - max(early, (warm or {}).get(resource, 0))
+        assert growth <= ALLOWED_GROWTH[resource], f"{name} keeps growing: {descriptions[-1]}"
     return ", ".join(descriptions)
