@@ -292,7 +292,7 @@ class Leadership:
         return first
 
     def _trim_window(self, min_match: int) -> None:
-        """Drop batches that all followers have stored or that exceed the size limit."""
+        """Drop the batches up to `min_match`, and those that exceed the size limit."""
         window, limit = self._window, self._step.config.window_bytes
         while window and (window[0][0] <= min_match or self._window_bytes > limit):
             self._window_bytes -= window.popleft()[2]
@@ -333,8 +333,19 @@ class Leadership:
         step.send(peer, Seal(state.partition, self.epoch, ring, state.summary()))
 
     def tick(self) -> None:
-        """Resend unacknowledged records to reachable followers after a timeout."""
+        """Resend unacknowledged records to reachable followers after a timeout.
+
+        The window keeps nothing for an absent follower, which later receives the seal. Replaying
+        the windows of all partitions at once would block it for seconds.
+        """
         step = self._step
+        if self._window:
+            matches = [
+                follower.match
+                for peer, follower in self.followers.items()
+                if step.seen_within(peer, step.config.election_timeout_ms)
+            ]
+            self._trim_window(min([self.committed, *matches]))
         for peer, follower in self.followers.items():
             if (
                 (follower.match < self.last or follower.match < 0)
