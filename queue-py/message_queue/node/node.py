@@ -97,7 +97,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.system.data_dir import DataDir
-from message_queue.vendor.nodekit.system.tasks import halting
+from message_queue.vendor.nodekit.system.tasks import halting, wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -275,9 +275,7 @@ class QueueNode:
 
     async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until a leader or the ring changes, or until the timeout expires."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self.changed.wait()
+        await wait_for_event(self.changed, timeout_s)
 
     def notify_change(self) -> None:
         """Wake the tasks that are waiting in `wait_for_change`."""

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from message_queue.core.messages import Append
 from message_queue.core.replication.election import Fetch
 from message_queue.node.node import QueueNode
 from message_queue.node.partition import peer_reads
@@ -98,6 +99,25 @@ def test_node_stores_one_limited_page_in_each_loop_iteration(
     monkeypatch.setattr(peer_reads, "MAX_PAGE_PUTS", peer_reads.READ_BATCH_SIZE)
     simulate(1, tmp_path, script)
     assert max(totals) == peer_reads.READ_BATCH_SIZE
+
+
+def test_returning_node_receives_no_replay_of_the_missed_appends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_batch, appends = QueueNode.on_batch, []
+
+    def count_appends(node, position, incarnation, batch) -> None:
+        appends.extend(message for message in batch if type(message) is Append)
+        on_batch(node, position, incarnation, batch)
+
+    async def script(cluster: ServerCluster) -> None:
+        await miss_writes(cluster, 100)
+        await asyncio.sleep(1)  # A follower counts as absent after an election timeout.
+        monkeypatch.setattr(QueueNode, "on_batch", count_appends)
+        await start_event(cluster, "restart")
+
+    simulate(1, tmp_path, script)
+    assert len(appends) < 100
 
 
 def test_slow_reads_for_a_returning_node_do_not_pile_up(tmp_path: Path) -> None:

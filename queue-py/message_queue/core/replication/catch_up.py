@@ -155,7 +155,7 @@ class CatchUp:
         """Resend requests for bodies and confirmers that have timed out."""
         step = self._step
         self._skip_appended(self._fetch)
-        if step.disk is not DiskState.EXHAUSTED:
+        if step.disk is not DiskState.EXHAUSTED and step.now_ms > step.copying_until_ms:
             self._fetch.tick()
         if step.now_ms - self._last_request_ms >= step.config.timeout_ms:
             self._last_request_ms = step.now_ms

@@ -540,6 +540,7 @@ class Fetch:
         if new_copies:
             record = CopyRecord(self._state.partition, self.epoch, new_copies)
             self._step.persist(record, self._state)
+            self._step.copying_until_ms = self._step.now_ms + self._step.config.timeout_ms
         held_before = len(held)
         for span in message.missing:
             held.remove_range(*span)

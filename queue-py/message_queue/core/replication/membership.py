@@ -66,6 +66,8 @@ PUTS_PER_TRANSFER = 2_000
 
 Its clients wait while the successor restores it, and so also for the others of the same round.
 """
+RESTORED_PUTS_PER_MS = 50
+"""The pace of a slow successor. The next round waits until it would have finished."""
 RING_KEY = "ring"
 _decoder = msgspec.msgpack.Decoder(Membership)
 _encoder = msgspec.msgpack.Encoder()
@@ -108,6 +110,14 @@ class Rebalancer:
     def _transfer_to_preferred(self, busy: Container[int]) -> None:
         """Transfer leadership to preferred replicas that are reachable and up to date."""
         step, transfers = self._step, 0
+        # A node that is still copying other partitions would be slow to restore this one.
+        copying = {
+            node
+            for replica in self._replicas.values()
+            if replica.leadership is not None
+            for node, follower in replica.leadership.followers.items()
+            if follower.match < 0
+        }
         for replica in self._replicas.values():
             leadership = replica.leadership
             if leadership is None or not leadership.serving or leadership.transfer_to is not None:
@@ -119,12 +129,15 @@ class Rebalancer:
                 follower = leadership.followers[node]
                 if (
                     step.is_up(node)
+                    and node not in copying
                     and not step.disk_of(node).is_impaired
                     and step.now_ms - step.peers[node].alive_since_ms >= step.config.prefer_ms
                     and follower.match >= leadership.committed
                 ):
                     replica.transfer(node)
                     transfers += 1 + len(replica.state.held) // PUTS_PER_TRANSFER
+                    restore_ms = len(replica.state.held) // RESTORED_PUTS_PER_MS
+                    self._leaders_due_ms += min(restore_ms, step.config.prefer_ms)
                     break
             if transfers >= MAX_TRANSFERS_PER_ROUND:
                 return

@@ -528,6 +528,8 @@ class Step:
         """The number of heartbeat rounds sent."""
         self.spare: tuple[int, ...] = ()
         """The followers that the last commit of any partition did not need."""
+        self.copying_until_ms = -1
+        """Until this time, pages count as arriving, so an unanswered `Pull` is probably queued."""
         self.spare_until_ms = -1
         """Until this time, the node counts as busy, so messages to `spare` may be delayed."""
         self.disk = DiskState.HEALTHY
