@@ -105,6 +105,12 @@ class DedupeWindow:
             group.ids += 1
             self._charge(group.queue, ID_BYTES)
 
+    def restore(self, group: MarkGroup, keys: list[tuple[bytes, int]]) -> None:
+        """Fill a new group with (`dedupe_key`, offset) pairs, faster than with `add`."""
+        self._table.add_all(keys, group.number)
+        group.ids = len(keys)
+        self._charge(group.queue, ID_BYTES * group.ids)
+
     def sort(self) -> None:
         """Restore the expiry order after groups were added out of order."""
         self._order = deque(sorted(self._order, key=attrgetter("until_ms")))

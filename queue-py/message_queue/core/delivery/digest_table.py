@@ -7,7 +7,7 @@ Litwin 1980).
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from struct import Struct
 from typing import Final
 
@@ -58,6 +58,14 @@ class DigestTable:
             self._records -= 1
         if self._records > RECORDS_PER_BUCKET * len(self._buckets):
             self._split()
+
+    def add_all(self, records: Sequence[tuple[bytes, int]], owner: int) -> None:
+        """Add (digest, value) pairs in less time than with `add`, but reclaim no space."""
+        self._records += len(records)
+        while self._records > RECORDS_PER_BUCKET * len(self._buckets):
+            self._split()
+        for digest, value in records:
+            self._bucket(digest).extend(_RECORD.pack(digest, owner, value))
 
     def _bucket(self, digest: bytes) -> bytearray:
         index: int = _HASH.unpack_from(digest)[0] & self._mask

@@ -225,8 +225,8 @@ class PartitionMachine:
             until_ms = now_ms + DEDUPE_WINDOW_MS
         group = self.dedupe_window.start_group(queue, until_ms)
         group.base_lsn = group.lsn = lsn
-        for dedupe_id, distance, moved in marks:
-            self.dedupe_window.add(dedupe_key(queue, dedupe_id, moved), group, -distance)
+        keys = [(dedupe_key(queue, name, moved), -distance) for name, distance, moved in marks]
+        self.dedupe_window.restore(group, keys)
 
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
         """Restore the previous leader's leases. Call this last."""
