@@ -76,6 +76,7 @@ from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.routes import ON_TOKENS_RELOADED
 from message_queue.vendor.nodekit.observability.request_log import log_refusal
+from message_queue.vendor.nodekit.system.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -294,9 +295,7 @@ class _Stream:
         self._check_idle()
         for subscription in self._subscriptions.values():
             subscription.task.cancel()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SHUTDOWN_WAIT_S):
-                await self._idle.wait()
+        await wait_for_event(self._idle, SHUTDOWN_WAIT_S)
         self._ws.close(WSCloseCode.GOING_AWAY, "node is stopping")
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_WAIT_S):

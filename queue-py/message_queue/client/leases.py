@@ -40,6 +40,7 @@ from message_queue.vendor.nodekit.client.runtime.background import (
 )
 from message_queue.vendor.nodekit.client.runtime.blocking import set_result_if_pending
 from message_queue.vendor.nodekit.client.settings import Settings
+from message_queue.vendor.nodekit.system.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -177,9 +178,7 @@ class LeaseKeeper:
                 if self._client_loop.is_running():
                     self._extend_all(monotonic_ms())
                     self._probe_client_loop()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._poll_interval_s):
-                        await self._wake.wait()
+                await wait_for_event(self._wake, self._poll_interval_s)
                 self._wake.clear()
             # Disconnect first, or the returned messages would be delivered to this client again.
             if not self._closed:

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from contextlib import suppress
 from enum import Enum, auto
 from math import inf
 from pathlib import Path
@@ -22,6 +21,7 @@ from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.store import LogStart
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
+from mesi_cache.vendor.nodekit.system.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -272,7 +272,5 @@ class CommitLog:
 
 async def wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:
     """Wait until `event` is set or `timeout_s` has passed, and then clear the event."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
+    await wait_for_event(event, timeout_s)
     event.clear()

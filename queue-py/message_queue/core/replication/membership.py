@@ -135,9 +135,9 @@ class Rebalancer:
                     and follower.match >= leadership.committed
                 ):
                     replica.transfer(node)
-                    transfers += 1 + len(replica.state.held) // PUTS_PER_TRANSFER
-                    restore_ms = len(replica.state.held) // RESTORED_PUTS_PER_MS
-                    self._leaders_due_ms += min(restore_ms, step.config.prefer_ms)
+                    puts = len(replica.state.held)
+                    transfers += 1 + puts // PUTS_PER_TRANSFER
+                    self._leaders_due_ms += min(puts // RESTORED_PUTS_PER_MS, step.config.prefer_ms)
                     break
             if transfers >= MAX_TRANSFERS_PER_ROUND:
                 return

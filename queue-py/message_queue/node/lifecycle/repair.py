@@ -17,7 +17,6 @@ import asyncio
 import logging
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from enum import Enum
 from typing import Final, Protocol
 
@@ -53,6 +52,7 @@ from message_queue.vendor.nodekit.lifecycle.facts import (
 )
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
+from message_queue.vendor.nodekit.system.tasks import wait_for_event
 
 log = logging.getLogger("message_queue.node.repair")
 
@@ -251,9 +251,7 @@ class OpenDirectory(NodeDirectory, OpenDirectoryFacts):
             self._remaining = remaining
             self._update()
             await asyncio.sleep(MIN_UPDATE_INTERVAL_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(WATCH_INTERVAL_S):
-                    await self._has_changed.wait()
+            await wait_for_event(self._has_changed, WATCH_INTERVAL_S)
 
     async def _watch_files(self) -> None:
         path = self._data_dir.path
