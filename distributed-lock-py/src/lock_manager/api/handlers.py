@@ -116,9 +116,6 @@ class CommandResponder:
 
     def _on_disconnect(self) -> None:
         self._release_waiter_slot()
-        self._abandon()
-
-    def _abandon(self) -> None:
         if self._pending is not None:
             self._service.abandon(self._pending)
 
@@ -130,6 +127,9 @@ class CommandResponder:
         """Send the response for a reply."""
         request, pending = self._request, self._pending
         self._release_waiter_slot()
+        if pending is not None:
+            # A callback that refers to this object would keep the request in a reference cycle.
+            request.on_disconnect = partial(self._service.abandon, pending)
         try:
             body = _encode(response_body(reply))
         except ApiError as error:
@@ -139,7 +139,7 @@ class CommandResponder:
             # A request with a ticket has waited for the lock. The client's host may have died in
             # the meantime, so check that the grant is delivered. A client that did not wait was
             # alive a moment ago, and needs no check.
-            request.on_undelivered = self._abandon
+            request.on_undelivered = request.on_disconnect
         request.respond(body)
 
     def set_exception(self, error: Exception, /) -> None:

@@ -47,7 +47,7 @@ class PendingRequest(msgspec.Struct, eq=False):
     """One write request that has not been completed yet."""
 
     command: Command
-    listener: Listener | None  # None for commands that the leader proposes itself.
+    listener: Listener | None  # None after the reply, and for the leader's own commands.
     abandoned: bool = False
     ticket: int = 0  # Nonzero once the request has been queued for a lock.
     notification: GrantNotification | None = None
@@ -189,6 +189,7 @@ class Proposals:
             request.notification = notification
             if request.listener is not None:
                 request.listener.set_result(reply)
+                request.listener = None  # It refers to the request, which would form a cycle.
         if notification is not None and not connected_requests and requests:
             return [_undelivered_command(notification.grant)]
         return []
