@@ -26,6 +26,7 @@ REQUIRED_EVENTS = (
 MAX_EXTRA_SEEDS = 30
 
 
+@pytest.mark.timeout(600)  # Each seed takes up to 15 s on a busy machine.
 def test_guarantees_hold_through_faults_and_procedures(tmp_path: Path) -> None:
     coverage, seed_range = Coverage(), seeds(6)
     for seed in range(seed_range.start, seed_range.stop + MAX_EXTRA_SEEDS):
