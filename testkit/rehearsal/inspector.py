@@ -56,6 +56,7 @@ class Inspector:
                 await access.check(service)
             for node in service.all_nodes:
                 assert node.process.running, f"{name} node {node.id} has exited: {node.process.log}"
+        self._delete_quarantine_files()
         await self._wait_for_application()
         await self._production.wait_for_deliveries()
         # The visitors continue while a thread checks a copy of their operations.
@@ -70,6 +71,14 @@ class Inspector:
             self._record_warm_usage(step.service)
         elif step not in UPGRADES:
             await asyncio.to_thread(self._check_resources)
+
+    def _delete_quarantine_files(self) -> None:
+        """Delete the copies of the store's database that a failover leaves to the operator."""
+        for node in self._production.store.nodes:
+            for path in node.data_dir.glob("quarantine-*"):
+                size_mib = path.stat().st_size >> 20
+                self._production.timeline.announce(f"delete {path.name} ({size_mib} MiB)")
+                path.unlink()
 
     async def _wait_for_application(self) -> None:
         production, now_s = self._production, time.monotonic()
@@ -143,9 +152,8 @@ class Inspector:
 
     def _record_warm_usage(self, service: str) -> None:
         nodes = self._production.services[service].all_nodes
-        sizes = [resources.measure_process(node.process.pid)["memory MiB"] for node in nodes]
-        self._warm_usage[f"the largest {service} node"] = {"memory MiB": max(sizes)}
-        self.summary[f"memory MiB of {service} after the missed writes"] = f"{max(sizes):.0f}"
+        usages = [resources.measure_process(node.process.pid) for node in nodes]
+        self._warm_usage[f"the largest {service} node"] = resources.find_peaks(usages)
 
     def _check_resources(self) -> None:
         """Check each process, and each role, because a restart would hide a process's growth."""
@@ -161,9 +169,7 @@ class Inspector:
                 for node in service.all_nodes
             ]
         for role, group in usages.items():
-            self._usage_by_role[role].append(
-                {key: max(usage[key] for usage in group) for key in group[0]}
-            )
+            self._usage_by_role[role].append(resources.find_peaks(group))
             self.summary[role] = resources.check(
                 role, self._usage_by_role[role], self._warm_usage.get(role)
             )

@@ -37,6 +37,11 @@ def measure_disk(mount_point: Path) -> dict[str, float]:
     return {"disk MiB": shutil.disk_usage(mount_point).used / 2**20}
 
 
+def find_peaks(usages: Sequence[Usage]) -> Usage:
+    """Return the highest use of each resource."""
+    return {resource: max(usage[resource] for usage in usages) for resource in usages[0]}
+
+
 def check(name: str, samples: Sequence[Usage], warm: Usage | None = None) -> str:
     """Compare the medians of the first and the last third of the samples, and describe them.
 

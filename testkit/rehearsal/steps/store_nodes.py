@@ -131,8 +131,6 @@ async def run_production_checklist(production: Production, rng: Random) -> None:
     await store.restart(node)
     await store.wait_healthy()
     delete_damaged_files(store)
-    for path in node.data_dir.glob("quarantine-*"):
-        path.unlink()
     await store.run("mkdir backups", on=node)
     await store.run(f"secure-store backup {_data_flags(node)} --out backups/monday", on=node)
     flags = f"{shlex.join(store.flags(node))} --backups backups --url {node.url}"
