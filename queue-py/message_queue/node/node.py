@@ -518,7 +518,7 @@ class QueueNode:
         async with self._takeover_turn:
             await asyncio.sleep(0)
         if position in self.links.connected:  # The core would regard a lost peer as alive again.
-            self.scheduler.step(self._pass_to_core, position, incarnation, [page])
+            self.scheduler.step(partial(self._pass_to_core, position, incarnation, [page]))
 
     def _pass_to_core(
         self, position: int, incarnation: int, core_messages: list[PeerMessage]
