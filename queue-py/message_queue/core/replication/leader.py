@@ -336,7 +336,7 @@ class Leadership:
         """Resend unacknowledged records to reachable followers after a timeout.
 
         The window keeps nothing for an absent follower, which later receives the seal. Replaying
-        the windows of all partitions at once would block it for seconds.
+        the windows of all partitions together would block it for seconds.
         """
         step = self._step
         if self._window:
