@@ -67,7 +67,7 @@ from message_queue.node.lifecycle.recovery import (
     withdraw_copy,
 )
 from message_queue.node.lifecycle.repair import OpenDirectory
-from message_queue.node.pacing.page_turns import PageTurns
+from message_queue.node.pacing.page_turns import PUTS_PER_TAKEOVER_TURN, PageTurns
 from message_queue.node.pacing.spare_buffer import SpareBuffer
 from message_queue.node.pacing.sync_gathering import SyncGatherer
 from message_queue.node.pacing.tick_schedule import IDLE_TICK_MS, TickSchedule
@@ -514,9 +514,10 @@ class QueueNode:
         self._pass_to_core(position, incarnation, core_messages)
 
     async def _store_page(self, position: int, incarnation: int, page: Copies) -> None:
-        """Store a page after one chunk of every takeover, because clients wait for those."""
-        async with self._takeover_turn:
-            await asyncio.sleep(0)
+        """Store a page after some chunks of every takeover, because clients wait for those."""
+        for _ in range(1 + len(page.copies) // PUTS_PER_TAKEOVER_TURN):
+            async with self._takeover_turn:
+                await asyncio.sleep(0)
         if position in self.links.connected:  # The core would regard a lost peer as alive again.
             self.scheduler.step(partial(self._pass_to_core, position, incarnation, [page]))
 

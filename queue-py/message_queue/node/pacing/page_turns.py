@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, Final
+
+PUTS_PER_TAKEOVER_TURN: Final = 100
+"""A received page yields to the takeovers once for each such number of puts.
+
+They then get most of the time, while the small page that an election needs hardly waits.
+"""
 
 
 class PageTurns:
