@@ -32,11 +32,14 @@ class Harness:
         self.proposals = Proposals()
         self.machine = LockMachine()
         self.index = 0
+        self.futures: dict[PendingRequest, asyncio.Future] = {}
 
     def acquire(self, client: str, request_id: str = "") -> PendingRequest:
         future = asyncio.get_running_loop().create_future()
         command = Acquire(client, LOCK, 10_000, 0, request_id)
-        return self.proposals.submit(command, future)
+        pending = self.proposals.submit(command, future)
+        self.futures[pending] = future
+        return pending
 
     def has_pending_requests(self) -> bool:
         proposals = self.proposals
@@ -68,20 +71,19 @@ class Harness:
         self.proposals.submit(Release(client, "a"), None)
         return self.propose_and_commit()
 
-
-def reply_type(pending: PendingRequest) -> object:
-    """Return the class name of a request's reply, or `None` if it has no reply yet."""
-    assert pending.listener is not None
-    return type(pending.listener.result()).__name__ if pending.listener.done() else None
+    def reply_type(self, pending: PendingRequest) -> object:
+        """Return the class name of a request's reply, or `None` if it has no reply yet."""
+        future = self.futures[pending]
+        return type(future.result()).__name__ if future.done() else None
 
 
 async def test_waiting_requests_share_one_batch() -> None:
     harness = Harness()
     requests = [harness.acquire("ann"), harness.acquire("ann"), harness.acquire("bob")]
     assert harness.propose_and_commit() == []
-    assert [reply_type(pending) for pending in requests] == ["Acquired", "Acquired", None]
+    assert [harness.reply_type(pending) for pending in requests] == ["Acquired", "Acquired", None]
     harness.release("ann")
-    assert reply_type(requests[2]) == "Acquired"
+    assert harness.reply_type(requests[2]) == "Acquired"
 
 
 async def test_request_abandoned_in_inbox_is_never_proposed() -> None:
@@ -143,7 +145,7 @@ async def test_grant_is_delivered_if_one_of_two_connections_remains() -> None:
     assert first.ticket == second.ticket
     assert harness.proposals.abandon(first) == []  # The retry still uses the ticket.
     assert harness.release("ann") == []
-    assert (reply_type(first), reply_type(second)) == (None, "Acquired")
+    assert (harness.reply_type(first), harness.reply_type(second)) == (None, "Acquired")
 
 
 async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
@@ -158,7 +160,7 @@ async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
     assert harness.proposals.has_unproposed
     harness.propose_and_commit()
     harness.release("ann")
-    assert reply_type(retry) == "Acquired"
+    assert harness.reply_type(retry) == "Acquired"
 
 
 async def test_error_is_definite_only_if_batch_was_overwritten() -> None:
