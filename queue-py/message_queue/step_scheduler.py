@@ -64,12 +64,6 @@ class StepScheduler:
                 callback()
 
 
-def resolve_future(future: asyncio.Future[T], result: T) -> None:
-    """Pass the result of a callback to the task that awaits `future`, if it is still waiting."""
-    if not future.done():  # The future is canceled if the client has disconnected.
-        future.set_result(result)
-
-
 async def iter_chunks(items: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yield `items` in chunks, one per event loop iteration, so that other tasks can run."""
     iterator = iter(items)

@@ -21,7 +21,8 @@ from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.computations import ComputationAbandonedError, consume_exception
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import ttl_to_ms
-from mesi_cache.vendor.nodekit.client.runtime.blocking import run, set_result_if_pending, submit
+from mesi_cache.vendor.nodekit.client.runtime.blocking import run, submit
+from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 
 P = ParamSpec("P")
 T = TypeVar("T")

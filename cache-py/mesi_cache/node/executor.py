@@ -58,7 +58,7 @@ from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.peers.cluster_clock import PEER_TIMEOUT_S
-from mesi_cache.vendor.nodekit.system.tasks import halting
+from mesi_cache.vendor.nodekit.system.tasks import halting, set_result_if_pending
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -458,5 +458,4 @@ class LineWatchers:
         if self._by_key:
             for transition in transitions:
                 for watcher in self._by_key.get(transition.key, ()):
-                    if not watcher.done():
-                        watcher.set_result(None)
+                    set_result_if_pending(watcher, None)

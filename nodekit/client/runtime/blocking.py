@@ -107,12 +107,6 @@ def _at_exit() -> None:
 atexit.register(_at_exit)
 
 
-def set_result_if_pending(future: asyncio.Future[T], result: T) -> None:
-    """Set the result of a future on the background loop, unless it is already done."""
-    if not future.done():
-        future.set_result(result)
-
-
 # --- Base classes ---
 
 

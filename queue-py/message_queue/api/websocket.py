@@ -25,9 +25,9 @@ from typing import Final
 
 from aiohttp import WSCloseCode, web
 
-from message_queue.step_scheduler import resolve_future
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 
 try:
     from websockets.speedups import apply_mask
@@ -348,7 +348,7 @@ class WebSocket(asyncio.Protocol):
 
     def _mark_closed(self) -> None:
         self._closing = True
-        resolve_future(self._closed_future, None)
+        set_result_if_pending(self._closed_future, None)
 
     def _on_heartbeat_timer(self) -> None:
         """Send a ping, or abort the connection if the peer has been silent for too long."""

@@ -38,10 +38,10 @@ from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.nodes import Health
 from message_queue.vendor.nodekit.client.runtime import forking
-from message_queue.vendor.nodekit.client.runtime.blocking import set_result_if_pending
 from message_queue.vendor.nodekit.client.settings import Settings
 from message_queue.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.formats.json_codec import encode
+from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 
 log = logging.getLogger(__name__)
 

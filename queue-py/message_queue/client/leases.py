@@ -38,9 +38,8 @@ from message_queue.vendor.nodekit.client.runtime.background import (
     native_sleep,
     shared_loop,
 )
-from message_queue.vendor.nodekit.client.runtime.blocking import set_result_if_pending
 from message_queue.vendor.nodekit.client.settings import Settings
-from message_queue.vendor.nodekit.system.tasks import wait_for_event
+from message_queue.vendor.nodekit.system.tasks import set_result_if_pending, wait_for_event
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,6 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
-from message_queue.step_scheduler import resolve_future
 from message_queue.storage.compaction import Compactor
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.index import Location, PartitionIndexView
@@ -57,7 +56,7 @@ from message_queue.storage.recovery import RecoveryResult, prepare_log
 from message_queue.storage.segments import log_position, segment_of, span_of
 from message_queue.vendor.nodekit.invariants import InvariantViolation
 from message_queue.vendor.nodekit.system.files import create_directory
-from message_queue.vendor.nodekit.system.tasks import halting
+from message_queue.vendor.nodekit.system.tasks import halting, set_result_if_pending
 
 log = logging.getLogger(__name__)
 
@@ -399,7 +398,7 @@ class Store:
     def _on_log_halted(self, reason: str) -> None:
         self._on_halt(reason)
         for flushed in self._flushes:
-            resolve_future(flushed, None)
+            set_result_if_pending(flushed, None)
 
     def probe(self) -> None:
         """Append a record without effect, in order to measure the disk."""

@@ -38,7 +38,7 @@ from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL
 from lock_manager.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 from lock_manager.vendor.nodekit.lifecycle.set_aside import list_set_aside
 from lock_manager.vendor.nodekit.system import files
-from lock_manager.vendor.nodekit.system.tasks import start_restarting
+from lock_manager.vendor.nodekit.system.tasks import set_result_if_pending, start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -338,8 +338,7 @@ class Store:
             yield SCAN_STEP_INTERVAL_S
 
     def _on_scan_step(self, result: bool | ScanInterruptedError) -> None:
-        if not self._scan_result.done():  # Closing the store cancels it.
-            self._scan_result.set_result(result)
+        set_result_if_pending(self._scan_result, result)
 
     def _on_damage(self, error: CorruptStoreError) -> None:
         """Have the thread, which is waiting for this, rewrite the store from the node's memory."""

@@ -93,11 +93,11 @@ from message_queue.node.partition.queue_keeper import QueueKeeper
 from message_queue.node.routing.listing import ListingNode
 from message_queue.node.topics.fanout import Fanout
 from message_queue.node.topics.publishing import MatchingNode, Publisher
-from message_queue.step_scheduler import resolve_future
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.observability.logs import PacedLog
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 
 log = logging.getLogger("message_queue.node.partition_leader")
 _activity_log = PacedLog(log)  # All partitions share one limit.
@@ -352,7 +352,7 @@ class PartitionLeader:
         token = self._token
         if (response := start(token)) is not None:
             return response
-        self._wait_for_commit(token, partial(resolve_future, future))
+        self._wait_for_commit(token, partial(set_result_if_pending, future))
         return await future
 
     def _store_publish(self, op: Publish, matches: Matches, done: ResponseCallback) -> None:

@@ -64,8 +64,8 @@ from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.routing.forwarding import NO_RESPONSE, ForwardSender
 from message_queue.node.routing.peer_table import PeerTable
-from message_queue.step_scheduler import resolve_future
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 
 log = logging.getLogger("message_queue.node.routing")
 
@@ -229,7 +229,9 @@ class Router:
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
         """Run an operation, and return its response with a function that undoes its leases."""
         future: asyncio.Future[Response] = self._loop.create_future()
-        pending = self._submit(operation, partial(resolve_future, future), forward, ordered=False)
+        pending = self._submit(
+            operation, partial(set_result_if_pending, future), forward, ordered=False
+        )
         try:
             return Delivered(await future, pending.cancel)
         except asyncio.CancelledError:
