@@ -307,7 +307,7 @@ class NodeService:
         names = ", ".join(
             peer.member
             for peer in lifecycle.running_peers()
-            if peer.member in lifecycle.record.sightings and not peer.condition.is_current
+            if peer.member in lifecycle.record.sightings and peer.condition.is_lost
         )
         return names and (
             f". Follow the advice of the nodes that lack their data: {names}{lifecycle.fresh_start}"

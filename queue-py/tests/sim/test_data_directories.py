@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from message_queue.node.lifecycle import startup
 from queue_support.sim.mistakes import QueueAdapter, run_doctor
 from queue_support.sim.servers import Server, ServerCluster, simulate
 from testkit.damage import Damage, apply_damage
@@ -67,6 +68,29 @@ def test_copying_node_is_not_ready_and_its_peers_must_not_stop(tmp_path: Path) -
         owner.are_reads_hung = other.are_reads_hung = False
         await asyncio.sleep(1)
         assert await is_ready(cluster, replaced)
+
+    simulate(1, tmp_path, script)
+
+
+def test_peer_that_has_not_read_its_directory_is_not_reported_as_lost(
+    tmp_path, monkeypatch
+) -> None:
+    def fail(*_):
+        raise OSError(errno.EBUSY, "Device or resource busy")
+
+    async def script(cluster: ServerCluster) -> None:
+        survivor, starting, stopped = cluster.roles("jobs")
+        await produce(cluster, 1)
+        await asyncio.sleep(5)
+        starting.kill()
+        stopped.kill()
+        monkeypatch.setattr(startup, "inspect_log", fail)
+        starting.start()
+        await asyncio.sleep(10)
+        reason = str(await cluster.request(survivor, "GET", "/readyz"))
+        assert "have no owner" in reason
+        assert "delete" not in reason
+        assert "lack their data" not in reason
 
     simulate(1, tmp_path, script)
 

@@ -20,8 +20,6 @@ from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
 
-_LOST = (Condition.EMPTY, Condition.DAMAGED, Condition.OUTDATED)
-
 
 class OpenDirectory(OpenDirectoryFacts):
     """The facts about a data directory, taken from the Raft core that runs on its store.
@@ -113,7 +111,7 @@ class OpenDirectory(OpenDirectoryFacts):
         """
         voters = {self._registry.name(position) for position in self._core.configuration.voters}
         peers, logs = self._lifecycle.running_peers(), self._directory.peer_logs().values()
-        lost = sorted(voters & {peer.member for peer in peers if peer.condition in _LOST})
+        lost = sorted(voters & {peer.member for peer in peers if peer.condition.is_lost})
         is_behind = any(log.last_entry > self._core.last_entry for log in logs)
         if not lost or 2 * len(lost) < len(voters) or is_behind:
             return ""
