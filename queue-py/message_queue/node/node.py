@@ -83,7 +83,7 @@ from message_queue.node.ring.membership import ClusterMembership
 from message_queue.node.routing.forwarding import ForwardHandler
 from message_queue.node.routing.listing import list_share
 from message_queue.node.routing.peer_table import PeerTable
-from message_queue.node.routing.routing import Router
+from message_queue.node.routing.routing import ORDERED_RETRY_S, Router
 from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
@@ -194,6 +194,8 @@ class QueueNode:
         self._lease_sharing = LeaseSharing()
         self._takeover_turn = asyncio.Lock()
         """Limits all takeovers together to one chunk in each iteration of the event loop."""
+        self._takeover_demand: dict[int, bool] = {}
+        """For each partition that is being restored, whether an operation has arrived for it."""
 
     async def open(self) -> None:
         """Open the log, and create the replication core from its state.
@@ -312,6 +314,8 @@ class QueueNode:
         elif isinstance(op, ChangeRing) and not (self.stopping or self.is_suspended):
             self.spawn(reply_when_done(partial(self.membership.change, op), done))
         else:
+            if partition in self._takeover_demand and not is_list:
+                self._takeover_demand[partition] = True
             done(None)
         return None
 
@@ -360,6 +364,7 @@ class QueueNode:
                 self._on_leadership_lost(lost)
             for acquired in effects.acquired:
                 if acquired.partition != RING_PARTITION:  # The ring's partition holds no queues.
+                    self._takeover_demand[acquired.partition] = False
                     self.spawn(self._on_leadership_acquired(acquired))
         if effects.committed:
             self._on_committed(effects.committed)
@@ -394,6 +399,7 @@ class QueueNode:
         self.scheduler.step(self.apply, self.replicator.on_durable(batch, monotonic_ms()))
 
     def _on_leadership_lost(self, lost: LeadershipLost) -> None:
+        self._takeover_demand.pop(lost.partition, None)
         leader = self.leaders.get(lost.partition)
         if leader is not None and leader.machine.epoch == lost.epoch:
             del self.leaders[lost.partition]
@@ -409,12 +415,16 @@ class QueueNode:
         takeover = Takeover(acquired, state, self.store, tag, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
         for chunk in list(state.held.iter_chunks()):
+            # The partitions for which clients are waiting go first.
+            while not self._takeover_demand.get(partition) and any(self._takeover_demand.values()):
+                await self.wait_for_change(ORDERED_RETRY_S)
             async with self._takeover_turn:
                 await asyncio.sleep(0)
             description = await takeover.describe_chunk(chunk)
             if state.sealed != epoch or not self.leads(partition):
                 return
             takeover.restore_chunk(description, self.cluster_ms())
+        self._takeover_demand.pop(partition, None)
         if takeover.missing_spans:
             log.error(
                 "partition %d: message bodies are missing from the local disk: %s",

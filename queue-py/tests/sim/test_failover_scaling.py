@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import weakref
 from pathlib import Path
@@ -9,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.operations import NewMessage, Produce, ShowQueue
+from message_queue.core.placement.ring import partition_of
 from message_queue.node.partition.reclaiming import DELAY_S
+from message_queue.node.partition.takeover import Takeover
 from queue_support.sim.scripted import ScriptedCluster, run_script
 from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
 
@@ -70,6 +73,35 @@ def test_failover_is_linear_in_groups_delays_and_ttls(tmp_path: Path, is_planned
     check_scaling(small, large)
     # Elections take a fixed amount of work, which would hide much of the growth from that check.
     assert large.calls - small.calls < MAX_CALLS_PER_ENTRY * (counts[1] - counts[0])
+
+
+def test_requested_partition_is_restored_before_smaller_idle_ones(tmp_path, monkeypatch) -> None:
+    describe_chunk = Takeover.describe_chunk
+
+    async def describe_slowly(takeover, chunk):
+        await asyncio.sleep(0.05)
+        return await describe_chunk(takeover, chunk)
+
+    async def script(cluster: ScriptedCluster) -> None:
+        owner = cluster.roles("q")[0]
+        replicas_of, requested = owner.node.replicator.nodes, partition_of("q")
+        idle = next(
+            name
+            for name in map(str, range(1000))
+            if partition_of(name) != requested
+            and replicas_of(partition_of(name)) == replicas_of(requested)
+        )
+        for queue in [idle] * 10 + ["q"] * 20:
+            await cluster.call(Produce(queue, (NewMessage(b"0"),) * BATCH_SIZE))
+        await cluster.sleep(1)
+        monkeypatch.setattr(Takeover, "describe_chunk", describe_slowly)
+        await owner.stop()
+        await cluster.produce("q", 0)
+        successor = cluster.roles("q")[0].node
+        assert partition_of(idle) not in successor.leaders
+        await cluster.until(lambda: partition_of(idle) in successor.leaders)
+
+    run_script(tmp_path, script)
 
 
 def test_former_owner_frees_its_delivery_state(tmp_path: Path) -> None:
