@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from lock_manager.client.background import CallerLoop
-from lock_manager.vendor.nodekit.client.transport.connecting import wake
+from lock_manager.vendor.nodekit.system.tasks import set_result_if_pending
 
 
 class _Turn:
@@ -25,7 +25,7 @@ class _Turn:
 
     def grant(self) -> bool:
         """Wake the task. Return false if its event loop is closed."""
-        self.is_granted = self._caller.call_soon(wake, self.future)
+        self.is_granted = self._caller.call_soon(set_result_if_pending, self.future, None)
         return self.is_granted
 
 

@@ -43,7 +43,7 @@ from lock_manager.client.specs import LockSpec
 from lock_manager.client.watchdog import Watchdog
 from lock_manager.vendor.nodekit.client.settings import Settings
 from lock_manager.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
-from lock_manager.vendor.nodekit.client.transport.connecting import wake
+from lock_manager.vendor.nodekit.system.tasks import set_result_if_pending
 
 # How long `close` waits for releases if all remaining locks are already lost.
 LOST_RELEASE_TIMEOUT_S = 0.5
@@ -289,7 +289,9 @@ class Session:
 
         def start_closing() -> None:
             self._closing = asyncio.create_task(self._close())
-            self._closing.add_done_callback(lambda _: caller.call_soon(wake, closed))
+            self._closing.add_done_callback(
+                lambda _: caller.call_soon(set_result_if_pending, closed, None)
+            )
             self._closing.add_done_callback(lambda _: self._background.stop())
 
         self._background.call_soon(start_closing)
