@@ -118,13 +118,18 @@ async def _start_empty_cluster(queue: QueueService) -> None:
     await queue.wait_ready(*queue.nodes)
 
 
+async def _back_up_and_kill(production: Production, command: str) -> None:
+    """Kill all nodes after a backup, during which the queue keeps serving."""
+    async with production.traffic.paused("queue"):  # The backup could miss a new message.
+        await production.queue.run(command)
+        production.queue.kill(*production.queue.nodes)
+
+
 async def back_up_and_restore(production: Production, rng: Random) -> None:
     """Take a backup, lose all disks, and restore the backup into a new cluster."""
     queue = production.queue
+    await _back_up_and_kill(production, "message-queue backup queues.jsonl")
     async with production.downtime(queue):
-        async with production.traffic.paused("queue"):
-            await queue.run("message-queue backup queues.jsonl")
-            queue.kill(*queue.nodes)
         await _start_empty_cluster(queue)
         # The application is already producing to the new cluster.
         await queue.run("message-queue restore queues.jsonl --merge")
@@ -134,10 +139,10 @@ async def back_up_and_restore(production: Production, rng: Random) -> None:
 
 async def _count_backlog(queue: QueueService) -> int:
     rows = (await queue.call("GET", "/queues"))["queues"]
-    return sum(row["ready"] for row in rows if row["queue"] == "backlog")
+    return sum(row["ready"] for row in rows if row["queue"].startswith(("backlog", "preload")))
 
 
-async def _interrupt_restore(queue: QueueService) -> str:
+async def _interrupt_restore(queue: QueueService, total: int) -> str:
     """Kill a restore that has stored a part of the backlog. Return its number for `--resume`."""
     process = NodeProcess(
         "restore",
@@ -151,7 +156,7 @@ async def _interrupt_restore(queue: QueueService) -> str:
         await until(lambda: _count_backlog(queue), "the restore to store some messages")
     count = await _count_backlog(queue)
     queue.workspace.timeline.note(f"a restore was killed after {count} messages of the backlog")
-    assert count < BACKLOG_SIZE, "the restore finished before it was killed"
+    assert count < total, "the restore finished before it was killed"
     return line.split()[-1].rstrip(".")
 
 
@@ -162,13 +167,11 @@ async def resume_compressed_restore(production: Production, rng: Random) -> None
         messages = [{"body": number} for number in range(BATCH_SIZE)]
         await queue.call("POST", "/produce", {"queue": "backlog", "messages": messages})
     expected_count = await _count_backlog(queue)
+    await _back_up_and_kill(production, "message-queue backup - | gzip > queues.jsonl.gz")
     async with production.downtime(queue):
-        async with production.traffic.paused("queue"):
-            await queue.run("message-queue backup - | gzip > queues.jsonl.gz")
-            queue.kill(*queue.nodes)
         await _start_empty_cluster(queue)
         await queue.run("gzip -dk queues.jsonl.gz")
-        number = await _interrupt_restore(queue)
+        number = await _interrupt_restore(queue, expected_count)
         await queue.run(f"gzip -dc queues.jsonl.gz | message-queue restore - --resume {number}")
     await production.application.deploy_workers()
     count = await _count_backlog(queue)
