@@ -153,6 +153,9 @@ class Inspector:
     def _record_warm_usage(self, service: str) -> None:
         nodes = self._production.services[service].all_nodes
         usages = [resources.measure_process(node.process.pid) for node in nodes]
+        if service == "cache":  # Its files keep the size that they needed while a member was down.
+            for usage, node in zip(usages, nodes, strict=True):
+                usage |= resources.measure_disk(node.data_dir)
         self._warm_usage[f"the largest {service} node"] = resources.find_peaks(usages)
 
     def _check_resources(self) -> None:
