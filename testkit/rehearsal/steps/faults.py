@@ -99,8 +99,9 @@ async def choose_target(service: Service, fault: Fault, rng: Random) -> Target:
 def delete_damaged_files(service: Service) -> None:
     """Delete the files that a finished repair has set aside, as the manuals instruct."""
     for node in service.nodes:
-        for path in [*node.data_dir.glob("damaged-*"), *node.data_dir.glob("log/quarantine")]:
-            shutil.rmtree(path)
+        for pattern in ("damaged-*", "log/quarantine", "outdated"):
+            for path in node.data_dir.glob(pattern):
+                shutil.rmtree(path)
 
 
 async def _inject(name: str, fault: Fault, production: Production, rng: Random) -> None:
