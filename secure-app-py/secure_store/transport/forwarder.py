@@ -29,6 +29,7 @@ class Forwarder:
         self._tls = tls
         self._primary_url = primary_url
         self._is_stopped = False
+        # A shorter idle timeout would make recurring bursts repeat their TLS handshakes.
         self._session = LazySession(
             limit=0,  # The server's own connection limit bounds the number of forwarded requests.
             timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
