@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -25,7 +25,7 @@ async def test_light_traffic_does_not_keep_the_connections_of_a_burst():
         return web.Response()
 
     async def forward(target):
-        request = SimpleNamespace(
+        request = Mock(
             method="GET",
             target=target,
             headers={},
