@@ -525,7 +525,12 @@ class MembershipChanges:
                 "addr": url,
             }
         step = self._driver.step()
-        if self._adopting is not None or self._machine.replication.successor is not None:
+        if (
+            self._adopting is not None
+            or self._machine.replication.successor is not None
+            # A join would prolong the pause of the clients that wait for a lost member's leases.
+            or (kind == "join" and step.now_ms < self._machine.directory.grants_from_ms)
+        ):
             result: ChangeResult = "busy"
         elif kind == "join":
             # With an origin, an old home's write-backs would compete with those of the new home.

@@ -150,3 +150,30 @@ def test_change_continues_without_a_lost_member(
         await data.check()
 
     simulate(tmp_path, script)
+
+
+def test_clients_are_served_between_a_removal_and_a_join(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep_only = KeyTransfer.keep_only
+
+    async def scan_many_keys(*arguments, **options) -> None:
+        await asyncio.sleep(1.2)
+        await keep_only(*arguments, **options)
+
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(3), Dataset(cluster)
+        await data.write()
+        hosts[2].erase()
+        cluster.members.remove(hosts[2])
+        await asyncio.sleep(10)
+        body = {"addr": cluster.url(hosts[2]), "lost": True}
+        assert (await cluster.request(hosts[0], "/admin/leave", body))[0] == 202
+        monkeypatch.setattr(KeyTransfer, "keep_only", scan_many_keys)
+        cluster.join()
+        await data.write()
+        assert len((await cluster.get(hosts[0], "/members"))["members"]) == 2
+        await cluster.until_healthy()
+        await data.check()
+
+    simulate(tmp_path, script)
