@@ -15,19 +15,24 @@ from mesi_cache.storage.records.transfer import KeyTransfer
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
+def delay_pruning(monkeypatch: pytest.MonkeyPatch, delay_s: float) -> None:
+    """Delay each node's deletion of the keys that it no longer needs, as a large store would."""
+    keep_only = KeyTransfer.keep_only
+
+    async def keep_only_slowly(*arguments, **options) -> None:
+        await asyncio.sleep(delay_s)
+        await keep_only(*arguments, **options)
+
+    monkeypatch.setattr(KeyTransfer, "keep_only", keep_only_slowly)
+
+
 @pytest.mark.parametrize("contact", [0, 1])
 def test_leave_is_confirmed_although_deleting_the_backups_takes_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, contact: int
 ) -> None:
-    keep_only = KeyTransfer.keep_only
-
-    async def keep_only_slowly(*arguments, **options) -> None:
-        await asyncio.sleep(6)
-        await keep_only(*arguments, **options)
-
     async def script(cluster: Servers) -> None:
         hosts = await cluster.start(4)
-        monkeypatch.setattr(KeyTransfer, "keep_only", keep_only_slowly)
+        delay_pruning(monkeypatch, 6)
         async with asyncio.timeout(5):
             status, body = await cluster.request(
                 hosts[contact], "/admin/leave", {"addr": cluster.url(hosts[3])}
@@ -155,12 +160,6 @@ def test_change_continues_without_a_lost_member(
 def test_clients_are_served_between_a_removal_and_a_join(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keep_only = KeyTransfer.keep_only
-
-    async def scan_many_keys(*arguments, **options) -> None:
-        await asyncio.sleep(1.2)
-        await keep_only(*arguments, **options)
-
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3), Dataset(cluster)
         await data.write()
@@ -169,7 +168,7 @@ def test_clients_are_served_between_a_removal_and_a_join(
         await asyncio.sleep(10)
         body = {"addr": cluster.url(hosts[2]), "lost": True}
         assert (await cluster.request(hosts[0], "/admin/leave", body))[0] == 202
-        monkeypatch.setattr(KeyTransfer, "keep_only", scan_many_keys)
+        delay_pruning(monkeypatch, 1.2)
         cluster.join()
         await data.write()
         assert len((await cluster.get(hosts[0], "/members"))["members"]) == 2
