@@ -23,6 +23,7 @@ from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S
 # The scheduler's lease, and the time for which the lock manager's guarantee 9 keeps a dead waiter.
 JOB_GAP_S: Final = LEASE_S + 10.0
 CELERY_POLL_TIMEOUT_S: Final = 20.0  # A poll that began during a fault can fail this much later.
+QUARANTINE_FILES: Final = {"secure": "quarantine-*", "queue": "log/quarantine/*"}
 
 
 class Inspector:
@@ -73,12 +74,17 @@ class Inspector:
             await asyncio.to_thread(self._check_resources)
 
     def _delete_quarantine_files(self) -> None:
-        """Delete the copies of the store's database that a failover leaves to the operator."""
-        for node in self._production.store.nodes:
-            for path in node.data_dir.glob("quarantine-*"):
-                size_mib = path.stat().st_size >> 20
-                self._production.timeline.announce(f"delete {path.name} ({size_mib} MiB)")
-                path.unlink()
+        """Delete the files that running nodes leave to the operator.
+
+        Any failover of the store can leave a copy of its database. The queue moves a damaged
+        segment only after it has rewritten it, which can be several steps after the fault.
+        """
+        for name, pattern in QUARANTINE_FILES.items():
+            for node in self._production.services[name].nodes:
+                for path in node.data_dir.glob(pattern):
+                    size_mib = path.stat().st_size >> 20
+                    self._production.timeline.announce(f"delete {path.name} ({size_mib} MiB)")
+                    path.unlink()
 
     async def _wait_for_application(self) -> None:
         production, now_s = self._production, time.monotonic()

@@ -99,7 +99,7 @@ async def choose_target(service: Service, fault: Fault, rng: Random) -> Target:
 def delete_damaged_files(service: Service) -> None:
     """Delete the files that a finished repair has set aside, as the manuals instruct."""
     for node in service.nodes:
-        for pattern in ("damaged-*", "log/quarantine", "outdated"):
+        for pattern in ("damaged-*", "outdated"):
             for path in node.data_dir.glob(pattern):
                 shutil.rmtree(path)
 

@@ -10,7 +10,6 @@ from testkit.rehearsal.checks.access import require_status
 from testkit.rehearsal.deployment.prometheus import shortened
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.production import Production
-from testkit.rehearsal.steps.faults import delete_damaged_files
 from testkit.rehearsal.steps.step import steps
 
 REJECTED_REQUESTS: Final = 600  # Well over 5% of what a node receives in five minutes.
@@ -73,7 +72,6 @@ async def damage_message(production: Production, rng: Random) -> None:
     # The check at startup finds the damaged segment now, instead of during a later fault.
     await queue.restart(owner)
     await queue.wait_healthy()
-    delete_damaged_files(queue)
 
 
 DRILLS: Final = [
