@@ -88,7 +88,7 @@ class KeyRotation:
             loop.call_soon_threadsafe(self._on_reencrypted, job, reason_to_keep)
 
         self.is_reencrypting = True
-        self._engine.writer.start_job(job.run_batch, on_done, job.undo)
+        self._engine.writer.start_job(job.run_batch, on_done)
 
     def _on_reencrypted(self, job: ReencryptionJob, reason_to_keep: str) -> None:
         if job.target == self._keyring.active_key:

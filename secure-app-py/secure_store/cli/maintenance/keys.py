@@ -184,8 +184,7 @@ def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
             job = ReencryptionJob(key_id)
             is_finished = False
             while not is_finished:
-                with database.transaction():
-                    is_finished = job.run_batch(database)
+                is_finished = job.run_batch(database)
         reason_to_keep = job.retire(keyring, data_dir)
     except (OSError, sqlite3.Error, CorruptDataError) as e:
         raise CommandError(f"{e}; {progress}") from None

@@ -8,6 +8,7 @@ done. Old data keys are retired only after a complete pass has been committed.
 
 from __future__ import annotations
 
+import sqlite3
 from pathlib import Path
 from typing import Any
 
@@ -30,20 +31,25 @@ class ReencryptionJob:
         self.corrupt_rows = 0
         self._table_index = 0
         self._last_sort_value = TABLES[0].before_first
-        # The position and both row counts before the current batch, for `undo`.
-        self._saved_progress = self._table_index, self._last_sort_value, 0, 0
 
     def run_batch(self, database: Database) -> bool:
-        """Re-encrypt the next rows in the caller's transaction. Return True when the pass is done.
+        """Re-encrypt the next rows in one transaction. Return True when the pass is done.
 
         Rows that cannot be decrypted are counted and skipped, and their data key must be kept.
+        After a disk error, the next call repeats the batch.
         """
-        self._saved_progress = (
-            self._table_index,
-            self._last_sort_value,
-            self.reencrypted_rows,
-            self.corrupt_rows,
-        )
+        database.checkpoint()  # Otherwise the write-ahead log would grow to the database's size.
+        saved = self._table_index, self._last_sort_value, self.reencrypted_rows, self.corrupt_rows
+        try:
+            with database.transaction():
+                return self._reencrypt_next_rows(database)
+        except (sqlite3.Error, OSError):
+            self._table_index, self._last_sort_value, self.reencrypted_rows, self.corrupt_rows = (
+                saved
+            )
+            raise
+
+    def _reencrypt_next_rows(self, database: Database) -> bool:
         table = TABLES[self._table_index]
         rows = database.db.execute(table.page_sql, (self._last_sort_value, BATCH_ROWS)).fetchall()
         size = 0
@@ -60,12 +66,6 @@ class ReencryptionJob:
                 return True
             self._last_sort_value = TABLES[self._table_index].before_first
         return False
-
-    def undo(self) -> None:
-        """Rewind to the start of the last batch, because its transaction was rolled back."""
-        self._table_index, self._last_sort_value, self.reencrypted_rows, self.corrupt_rows = (
-            self._saved_progress
-        )
 
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
         """Retire the old data keys. Return the reason if they must be kept, or else ""."""

@@ -133,6 +133,7 @@ class Transactions:
         """Save the audit watermark in a transaction of its own."""
         with self.database.transaction(fsync=False):
             self.watermark.save()
+        self.space.wal_bytes_left -= 2 * PAGE_BYTES
 
     def move_staged_rows(self) -> None:
         """Move some rows of a snapshot to the state tables, and checkpoint them."""

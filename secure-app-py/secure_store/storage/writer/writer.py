@@ -225,20 +225,14 @@ class Writer:
         """The unused space in a database file that cannot shrink."""
         return 0 if self._space.can_shrink else self._space.unused_bytes
 
-    def start_job(
-        self,
-        job: Callable[[Database], bool],
-        on_done: Callable[[], None],
-        undo: Callable[[], None] = lambda: None,
-    ) -> None:
+    def start_job(self, job: Callable[[Database], bool], on_done: Callable[[], None]) -> None:
         """Run a job on the writer thread between commits, replacing any running job.
 
         Args:
             job: Performs one step in its own transaction, and returns True when it is finished.
             on_done: Called on the writer thread after the last step.
-            undo: Called after a step was rolled back.
         """
-        self._thread.start_job(Job(job, on_done, undo))
+        self._thread.start_job(Job(job, on_done))
         self._scheduler.submit()  # From now on, the thread owns the database.
 
     async def stop(self) -> None:

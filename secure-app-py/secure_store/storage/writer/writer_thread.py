@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -32,7 +31,6 @@ class Job(NamedTuple):
 
     step: Callable[[Database], bool]
     on_done: Callable[[], None]
-    undo: Callable[[], None]
 
 
 class OperationTimer:
@@ -236,12 +234,7 @@ class WriterThread:
         self._call_on_loop(self._on_quarantine, path)
 
     def _run_job_step(self, job: Job) -> None:
-        try:
-            with self._database.transaction():
-                is_finished = job.step(self._database)
-        except (sqlite3.Error, OSError):
-            job.undo()
-            raise
+        is_finished = job.step(self._database)
         with self._condition:
             self._job_at_s = time.monotonic() + JOB_PAUSE_S
             if not is_finished or self.job is not job:

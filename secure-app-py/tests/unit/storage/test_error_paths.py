@@ -171,9 +171,8 @@ def test_old_data_key_is_kept_if_it_cannot_be_retired(database, tmp_path, obstac
         database.db.execute(DAMAGE_VALUE)
     elif obstacle == "quarantined copy":
         database.copy_to(tmp_path / "quarantine-1.db")
-    with database.transaction():
-        while not job.run_batch(database):
-            pass
+    while not job.run_batch(database):
+        pass
     error = OSError(errno.ENOSPC, "injected") if obstacle == "full disk" else None
     with mock.patch.object(files, "sync", side_effect=error):
         assert job.retire(keyring, tmp_path)

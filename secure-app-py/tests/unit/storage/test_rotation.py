@@ -9,6 +9,7 @@ import pytest
 
 from secure_store.core.keyspace.changes import CacheResponse, PutValue
 from secure_store.storage import keyring as keyring_module
+from secure_store.storage.database.connection import WAL_BYTES
 from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import (
     Keyring,
@@ -39,9 +40,7 @@ def run_to_completion(job: ReencryptionJob, database: Database) -> int:
     batches = 0
     is_finished = False
     while not is_finished:
-        database.begin()
         is_finished = job.run_batch(database)
-        database.commit()
         database.check_rows()
         batches += 1
     return batches
@@ -74,6 +73,18 @@ def test_reencryption_covers_all_rows_and_preserves_data(
     assert list(fresh.inspect()) == []
 
 
+def test_reencryption_keeps_the_write_ahead_log_small(tmp_path: Path) -> None:
+    database, keyring = make_database(tmp_path)
+    values = (PutValue(f"k{number}", 1, b"1" * (WAL_BYTES // 100), 8, 0) for number in range(200))
+    with database.transaction():
+        database.append(make_records(*values, start=database.last()))
+    database.db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
+    run_to_completion(ReencryptionJob(keyring.rotate()), database)
+
+    assert (tmp_path / "store.db-wal").stat().st_size <= WAL_BYTES
+
+
 def test_reencryption_handles_concurrent_writes_and_second_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,8 +95,8 @@ def test_reencryption_handles_concurrent_writes_and_second_rotation(
     is_finished = False
     version = 2
     while not is_finished:
-        database.begin()
         is_finished = job.run_batch(database)
+        database.begin()
         version += 1
         records = make_records(PutValue("a", version, b"1", 8, 0), start=database.last())
         database.append(records)

@@ -99,9 +99,8 @@ def test_reencryption_between_a_read_and_its_check_is_not_damage(
     def reencrypt_first(ciphertext: bytes) -> bool:
         monkeypatch.undo()
         job = ReencryptionJob(database.keyring.active_key + 1)
-        with database.transaction():
-            while not job.run_batch(database):
-                pass
+        while not job.run_batch(database):
+            pass
         return index.has_row(ciphertext)
 
     monkeypatch.setattr(index, "has_row", reencrypt_first)

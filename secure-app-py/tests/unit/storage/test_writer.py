@@ -32,6 +32,7 @@ from secure_store.core.keyspace.changes import (
 from secure_store.core.keyspace.kv import apply
 from secure_store.core.replication.effects import AppendLog, DurableState, SaveState
 from secure_store.core.replication.records import Record
+from secure_store.storage.database.connection import PAGE_BYTES, WAL_BYTES
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import DecidedRecord
 from secure_store.storage.keyring import Keyring
@@ -274,12 +275,27 @@ async def test_reencryption_retries_after_disk_full(tmp_path, monkeypatch) -> No
 
     monkeypatch.setattr(harness.database, "commit", fail_every_other_commit)
     job, finished = ReencryptionJob(harness.database.keyring.rotate()), threading.Event()
-    harness.writer.start_job(job.run_batch, finished.set, job.undo)
+    harness.writer.start_job(job.run_batch, finished.set)
     await harness.wait_until(finished.is_set)
     await harness.writer.stop()
     assert job.retire(harness.database.keyring, tmp_path) == ""
     without_the_old_key = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
     assert list(Database(tmp_path / "store.db", without_the_old_key).inspect()) == []
+
+
+async def test_reads_alone_keep_the_write_ahead_log_small(tmp_path) -> None:
+    make_database(tmp_path)[0].close()
+    harness, wal = WriterHarness(tmp_path), tmp_path / "store.db-wal"
+    reported = asyncio.Event()
+    harness.on_durable = lambda *_: reported.set()
+    for number in range(1, 3 * WAL_BYTES // PAGE_BYTES):  # Each watermark writes at least a page.
+        reported.clear()
+        line = number * (writer.WATERMARK_INTERVAL_LINES + 1)
+        harness.writer.update_watermark(AuditWatermark(line=line), 0)
+        await reported.wait()
+    wal_bytes = wal.stat().st_size
+    await harness.writer.stop()
+    assert wal_bytes < 2 * WAL_BYTES
 
 
 async def test_background_job_has_exclusive_database_access(tmp_path, monkeypatch) -> None:
