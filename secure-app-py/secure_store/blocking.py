@@ -146,7 +146,8 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
             A generator of the changes after this call. It holds a connection until it is closed.
 
         Raises:
-            Unauthenticated: During the iteration, if the token was revoked or has expired.
+            Unauthenticated: During the iteration, if the token was revoked or has expired, and no
+                new login replaced it.
             Unavailable: During the iteration, if no node responded within the client's timeout.
         """
         changes = self._client.run_watch(prefix, last_id, exact=exact)

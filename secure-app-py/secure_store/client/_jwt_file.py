@@ -14,6 +14,16 @@ def contains_jwt(file_name: str) -> bool:
     return re.search(r"eyJ[\w-]+\.eyJ", file_name) is not None
 
 
+def find_regular_file(file: str | os.PathLike[str]) -> Path | None:
+    """Return a file's absolute path, or None if it is missing or can be read only once.
+
+    Symbolic links stay unresolved, because Kubernetes replaces a JWT by changing a link.
+    """
+    path = Path(file).expanduser().absolute()
+    # Unlike `Path.is_file`, this raises no error that quotes a JWT that was passed as the name.
+    return path if os.path.isfile(path) else None
+
+
 def read_jwt(file: str | os.PathLike[str]) -> str:
     """Return the JWT in a file, or raise `OSError` or `ValueError`."""
     if contains_jwt(os.fspath(file)):

@@ -10,7 +10,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from secure_store.client._jwt_file import read_jwt
+from secure_store.client._jwt_file import find_regular_file, read_jwt
+from secure_store.client.errors import Unauthenticated
 from secure_store.client.models import NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
@@ -69,7 +70,9 @@ class CredentialMethods(ABC):
         Raises:
             Unauthenticated: The credentials are wrong, expired or used up.
         """
-        return await self._log_in(role_id=role_id, secret_id=secret_id)
+        token = await self._request_token(role_id=role_id, secret_id=secret_id)
+        self._session.set_token(token.token)
+        return token
 
     async def login_jwt(
         self,
@@ -81,11 +84,20 @@ class CredentialMethods(ABC):
     ) -> NewToken:
         """Log in with the JWT of a CI job or a pod, and use the new token for all further requests.
 
-        Call `renew_self` before the token expires, or log in again.
+        With `jwt_file`, the login lasts until `revoke_self` or another login. Whenever the token
+        has expired or was revoked, the client reads the file and logs in again, and its calls and
+        watches continue. If that login fails, they raise `Unauthenticated` or `Unavailable`, and a
+        later call tries again. The client repeats a login with one JWT at most once per second.
+
+        Child tokens and idempotency keys belong to one token, and end with it. If a token ends
+        while the outcome of a write is unknown, the write raises `Unauthenticated` with `definite`
+        set to false. To avoid that, a write logs in first if the token is about to expire.
+
+        With `jwt` or a pipe, call `renew_self` before the token expires, or log in again.
 
         Args:
             role: The name of the JWT role. The default is the mount's `default_role`.
-            jwt_file: The file that contains the JWT. Each call reads it again, because Kubernetes
+            jwt_file: The file that contains the JWT. Each login reads it again, because Kubernetes
                 replaces a pod's JWT before it expires.
             jwt: The JWT itself, as an alternative to `jwt_file`.
             mount: The path of the login method, such as `kubernetes`.
@@ -102,14 +114,20 @@ class CredentialMethods(ABC):
         """
         if (jwt_file is None) == (jwt is None):
             raise TypeError("pass either jwt_file or jwt")
-        if jwt_file is not None:
-            jwt = read_jwt(jwt_file)
-        return await self._log_in(jwt=jwt, role=role, mount=mount)
 
-    async def _log_in(self, **credentials: str | None) -> NewToken:
-        token = to_new_token(await self._mutate("POST", "/login", _encode_body(**credentials)))
-        self._session.set_token(token.token)
+        async def request_token(text: str | None) -> NewToken:
+            return await self._request_token(jwt=text, role=role, mount=mount)
+
+        file = None if jwt_file is None else find_regular_file(jwt_file)
+        token = await request_token(jwt if jwt_file is None else read_jwt(jwt_file))
+        if file is None:
+            self._session.set_token(token.token)
+        else:
+            self._session.remember_login(file, request_token, token)
         return token
+
+    async def _request_token(self, **credentials: str | None) -> NewToken:
+        return to_new_token(await self._mutate("POST", "/login", _encode_body(**credentials)))
 
     async def renew_self(self, *, ttl: Duration | None = None) -> int | None:
         """Extend the lifetime of the client's token, as far as its limits allow.
@@ -127,10 +145,14 @@ class CredentialMethods(ABC):
         body = _encode_body(**_durations(ttl=ttl))
         response = await self._mutate("POST", "/tokens/self/renew", body)
         expires_ms: int | None = response.body["expires_ms"]
+        if (login := self._session.login) is not None:
+            login.set_expiry(expires_ms)
         return expires_ms
 
     async def revoke_self(self) -> Written:
         """Revoke the client's token and all of its descendants.
+
+        This also ends a login from a JWT file, even if its latest token has already expired.
 
         Returns:
             The result. If it is `degraded`, the replica has not applied the revocation yet.
@@ -138,7 +160,14 @@ class CredentialMethods(ABC):
         Raises:
             Refused: The token is a static token from the tokens file.
         """
-        return Written(None, (await self._mutate("DELETE", "/tokens/self", None)).degraded)
+        if (login := self._session.login) is not None:
+            self._session.set_token(login.token)
+        try:
+            return Written(None, (await self._mutate("DELETE", "/tokens/self", None)).degraded)
+        except Unauthenticated:
+            if login is None:
+                raise
+            return Written(None, degraded=False)
 
     async def create_child_token(
         self,

@@ -7,7 +7,7 @@ import os
 import ssl
 import weakref
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, get_args
 from urllib.parse import quote
@@ -211,7 +211,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             ttl: Lifetime of the value, in seconds or as a `timedelta`.
             ttl_ms: The same in milliseconds.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The result, with the new version number.
@@ -286,7 +286,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             key: The key to delete.
             expected_version: Delete only if this is the current version.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The result, with the deleted version's number.
@@ -307,7 +307,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             key: The key to restore.
             version: The version to restore. The default is the newest one.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The result, with the restored version's number.
@@ -328,7 +328,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             key: The key.
             version: The version to remove. By default, the key is removed with all its history.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The result of the write.
@@ -349,7 +349,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             ops: The operations, as in `POST /txn`. Each has an `op` (`set`, `delete` or `check`)
                 and a `key`, and may have a `value`, an `expected_version`, and a `ttl` or `ttl_ms`.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The resulting version of each operation's key.
@@ -420,7 +420,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             kind `lost`, the caller must read the keys again.
 
         Raises:
-            Unauthenticated: The token was revoked or has expired.
+            Unauthenticated: The token was revoked or has expired, and no new login replaced it.
             Unavailable: No node responded within the client's timeout.
         """
         watch = self._create_watch(prefix, last_id)
@@ -501,7 +501,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         Args:
             accessor: The token's accessor.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The result. If it is `degraded`, the replica has not applied the revocation yet.
@@ -577,7 +577,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             role: The name of the role.
             rules: The rules. Each has a `pattern`, `verbs` and an optional `effect`.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours. By default, each call generates its own.
+                valid for 24 hours, with the same token. By default, each call generates its own.
 
         Returns:
             The result of the write. Its `warnings` report rules without effect and access that
@@ -712,6 +712,12 @@ class _ClosingTransport(AsyncioTransport):
         if self._is_closed():
             raise ClientClosedError("the client is closed")
         await super().wait(exchanges, timeout_s)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        if self._is_closed():  # A request that is still in flight must not start a probe.
+            coroutine.close()
+        else:
+            super().spawn(coroutine)
 
 
 def _resolve_tls(tls: Trust | Tls | None) -> Trust | ssl.SSLContext:

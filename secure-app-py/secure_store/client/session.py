@@ -23,10 +23,14 @@ from __future__ import annotations
 import logging
 import math
 import ssl
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
 from typing import Literal
 
+from secure_store.client._login import ClientToken, FileLogin
 from secure_store.client.errors import Refused, SecureError, Unavailable, Untrusted, WrongService
+from secure_store.client.models import NewToken
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
@@ -62,6 +66,7 @@ _FROM_PRIMARY = encode_headers({"X-Read-From": "primary"})
 _FROM_ANY = encode_headers({"X-Read-From": "any"})
 _EXISTING_CLUSTER = encode_headers({"X-Existing-Cluster": "true"})
 _NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
+_LOGIN_PATH, _RENEWAL_PATH = "/login", "/tokens/self/renew"
 
 
 class ClientClosedError(errors.UnavailableError):
@@ -104,7 +109,8 @@ class Session:
     ) -> None:
         self.urls = urls
         self.is_closed = False
-        self._group = _Pair(Settings(SERVICE, urls, tls=tls_context), transport)
+        self._token = ClientToken()
+        self._group = _Pair(Settings(SERVICE, urls, self._token, tls_context), transport)
         self._single_nodes: dict[str, NodeGroup] = {}
         self._limits = limits_for(timeout_s)
         self._read_from = read_from
@@ -126,7 +132,25 @@ class Session:
 
     def set_token(self, token: Token | None) -> None:
         """Use this token for all further requests, or raise `ValueError` if it is malformed."""
-        self._group.settings.token.set(token)
+        self._token.set(token)
+        self._token.login = None
+
+    @property
+    def login(self) -> FileLogin | None:
+        """The login that the client repeats, if there is one."""
+        return self._token.login
+
+    def remember_login(
+        self, file: Path, request_token: Callable[[str], Awaitable[NewToken]], token: NewToken
+    ) -> None:
+        """Use the token of a login, and repeat that login as needed until `set_token` is called."""
+
+        async def sleep(duration_s: float) -> None:
+            await self.sleep(duration_s)
+            self._check_open()
+
+        self._token.set(token.token)
+        self._token.login = FileLogin(file, request_token, token, sleep, self._limits.timeout_s)
 
     @property
     def _headers(self) -> bytes:
@@ -155,11 +179,18 @@ class Session:
         safety = Safety.ONCE if idempotency_key is None else Safety.IDEMPOTENT
         headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
         request = Request(method, path, safety, body, headers)
-        if path == "/tokens/self/renew":  # The queued calls need this token.
+        if path in (_LOGIN_PATH, _RENEWAL_PATH):  # The queued calls need this token.
             request.lane = Lane.RENEWAL
+        elif (login := self.login) is not None:
+            await login.replace_if_expiring()
+        if path == _LOGIN_PATH:  # Its 401 concerns the credentials, and not the client's token.
+            return await self._write(request)
+        return await self._token.call(partial(self._write, request))
+
+    async def _write(self, request: Request) -> NodeResponse:
         response = await self._send(self._group, request)
         # Only a write that has added a record reports whether the replica has it.
-        is_new_record = path == "/set" and not response.header("Idempotent-Replay")
+        is_new_record = request.target == "/set" and not response.header("Idempotent-Replay")
         self._track_replication(response, may_clear=is_new_record)
         self._learn_peer(response)
         raise_for_status(response, is_read=False)
@@ -184,15 +215,17 @@ class Session:
         if group is None:
             if len(self._single_nodes) >= MAX_SINGLE_NODES:
                 self._single_nodes.clear()
-            settings = Settings(
-                SERVICE, (url,), self._group.settings.token, self._group.settings.tls
-            )
+            settings = Settings(SERVICE, (url,), self._token, self._group.settings.tls)
             group = self._single_nodes[url] = _SingleNode(settings, self._group.transport)
         safety = Safety.READ if method == "GET" else Safety.ONCE
         request = Request(method, target, safety, body, self._headers)
-        response = await self._send(group, request, Limits(timeout_s, retry_s=0))
-        raise_for_status(response, is_read=safety is Safety.READ)
-        return NodeResponse(response)
+
+        async def send() -> NodeResponse:
+            response = await self._send(group, request, Limits(timeout_s, retry_s=0))
+            raise_for_status(response, is_read=safety is Safety.READ)
+            return NodeResponse(response)
+
+        return await (send() if target == _LOGIN_PATH else self._token.call(send))
 
     async def _send(
         self, group: NodeGroup, request: Request, limits: Limits | None = None
@@ -220,6 +253,9 @@ class Session:
 
     async def read(self, target: str, *, reads_keys: bool) -> NodeResponse:
         """Send a read. Only a read of keys may fall back to the replica."""
+        return await self._token.call(partial(self._read, target, reads_keys=reads_keys))
+
+    async def _read(self, target: str, *, reads_keys: bool) -> NodeResponse:
         is_stale = False
         if self._read_from == "any":
             response = await self._send(self._group, self._any_node_request(target, self.primary))
@@ -303,6 +339,11 @@ class Session:
         Nothing can change while the pair has no primary. As long as a node reports that state, this
         method keeps waiting beyond the timeout. With `is_brief`, it waits for `primary_wait_s`.
         """
+        return await self._token.call(partial(self._open_watch, target, last_id, is_brief=is_brief))
+
+    async def _open_watch(
+        self, target: str, last_id: str, *, is_brief: bool
+    ) -> AsyncGenerator[Event, None]:
         headers = self._headers + _FROM_PRIMARY + encode_headers({"Last-Event-ID": last_id or None})
         request = Request("GET", target, Safety.READ, b"", headers, is_stream=True)
         one_round = Limits(self._limits.timeout_s, retry_s=0)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
+import multiprocessing
+import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from secure_store import SecureClient, Trust
 from secure_store.blocking import Forbidden, Refused, Unauthenticated
+from secure_store.client import _login
 from store_support.cluster import files_under
 from store_support.jwt_issuer import POD_ROLE, ROLE, SUBJECT, pod_claims, running_issuer, signer
 from store_support.shared_pair import USER_TOKEN, running_store
@@ -234,6 +239,62 @@ def test_blocking_client_reads_the_file_at_each_login(store, mount, tmp_path):
         client.login_jwt("ci", jwt_file=signer().sign())
     with pytest.raises(TypeError):
         client.login_jwt("ci")
+
+
+@pytest.fixture
+def jwt_file(store, mount, tmp_path):
+    """Return the file with a JWT whose role may write."""
+    write(store, f"auth/{mount}/role/ci", {"token_policies": "admin"})
+    (tmp_path / "jwt").write_text(signer().sign())
+    return tmp_path / "jwt"
+
+
+def test_threads_and_a_watch_continue_with_a_new_login(store, mount, jwt_file, monkeypatch):
+    client = store.client(None)
+    monkeypatch.chdir(jwt_file.parent)
+    client.login_jwt("ci", jwt_file=jwt_file.name, mount=mount)
+    monkeypatch.undo()
+    changes = client.watch(mount)
+    store.client().revoke_token(f"jwt:{mount}/ci")
+    with ThreadPoolExecutor(10) as pool:
+        list(pool.map(lambda number: client.set(f"{mount}/{number}", 1), range(30)))
+    assert (
+        len({change.key for change in itertools.islice(changes, 30) if change.version == 1}) == 30
+    )
+    changes.close()
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_child_that_is_forked_during_a_login_logs_in_itself(store, mount, jwt_file, monkeypatch):
+    client, has_started, may_continue = store.client(None), threading.Event(), threading.Event()
+    client.login_jwt("ci", jwt_file=jwt_file, mount=mount)
+    store.client().revoke_token(f"jwt:{mount}/ci")
+
+    def read_slowly(file):
+        monkeypatch.undo()
+        has_started.set()
+        may_continue.wait()
+        return file.read_text()
+
+    monkeypatch.setattr(_login, "read_jwt", read_slowly)
+    with ThreadPoolExecutor() as pool:
+        read = pool.submit(client.get, "app/db")
+        has_started.wait()
+        child = multiprocessing.get_context("fork").Process(target=client.get, args=["app/db"])
+        child.start()
+        child.join()
+        may_continue.set()
+    assert (child.exitcode, read.result().value) == (0, "hunter2")
+
+
+async def test_burst_continues_with_a_new_login(store, mount, jwt_file):
+    trust = Trust(cert=[store.certificate])
+    async with SecureClient(store.cluster.url(0), tls=trust, timeout=60) as client:
+        await client.login_jwt("ci", jwt_file=jwt_file, mount=mount)
+        store.client().revoke_token(f"jwt:{mount}/ci")
+        entries = await asyncio.gather(*(client.get("app/db") for _ in range(2000)))
+    assert {entry.value for entry in entries} == {"hunter2"}
 
 
 async def test_asyncio_client_logs_in_through_the_replica_after_a_revocation(store, mount):
