@@ -21,7 +21,7 @@ from message_queue.blocking import QueueClient
 URLS = os.environ.get("MESSAGE_QUEUE_URL", "http://127.0.0.1:8000").split(",")
 QUEUE = "mails"
 MAX_ATTEMPTS = 3
-INITIAL_BACKOFF_MS = 100  # Doubles after each failed attempt.
+RETRY_DELAY_S = 4  # The delay doubles, so three attempts outlast an outage of up to 12 seconds.
 
 
 def send_mail(address: str) -> None:
@@ -39,14 +39,13 @@ def run_worker() -> None:
     """Process messages forever, and retry failed ones with exponential backoff."""
     http_request("PUT", f"/queues/{QUEUE}", {"max_deliveries": MAX_ATTEMPTS})
     with QueueClient(URLS) as queue:
-        for message in queue.consume(QUEUE, prefetch=1):
-            # The message stays leased to this worker, and is acknowledged when the block ends.
-            with message:
-                try:
+        for message in queue.consume(QUEUE, prefetch=1, retry_delay=RETRY_DELAY_S):
+            try:
+                # The message stays leased to this worker, and is acknowledged when the block ends.
+                with message:
                     send_mail(message.body)
-                except ValueError as error:
-                    message.nack(delay_ms=INITIAL_BACKOFF_MS * 2 ** (message.attempt - 1))
-                    print(f"attempt {message.attempt}: {error}", flush=True)
+            except Exception as error:  # noqa: BLE001 - a failed job must not end the worker
+                print(f"attempt {message.attempt}: {error}", flush=True)
 
 
 def enqueue(addresses: list[str]) -> None:

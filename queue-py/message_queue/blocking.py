@@ -4,9 +4,12 @@
 
     q = QueueClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"])
     q.produce("jobs", {"resize": "cat.png"})
-    for message in q.consume("jobs", prefetch=1):
-        with message:  # Acks on success. Nacks if the block raises.
-            resize(message.body)
+    for message in q.consume("jobs", prefetch=1, retry_delay=2):
+        try:
+            with message:  # Acks on success. Nacks if the block raises.
+                resize(message.body)
+        except Exception:
+            logging.exception("attempt %d failed", message.attempt)
 
 Threads and the greenlets of gevent or eventlet can share a client, and a forked process opens its
 own connection. Prefetched messages stay leased to this client, so use `prefetch=1` to leave waiting

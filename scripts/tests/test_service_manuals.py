@@ -82,15 +82,17 @@ async def run_consumer_examples(runner):
     pictures = {"cat.png", *(f"{n}.png" for n in range(100))}
     processed = []
 
-    async def work(message):
-        async with message:
-            processed.append(message.body)
+    failures = []
+
+    def resize(body):
+        if failures:
+            raise failures.pop()
+        processed.append(body)
 
     for example in (sequential_example, setup_code + textwrap.indent(concurrent_example, "    ")):
         processed.clear()
-        async with runner.background_program(
-            example, resize=processed.append, work=work, asyncio=asyncio
-        ):
+        failures.append(ConnectionError("the worker must survive this"))
+        async with runner.background_program(example, resize=resize, asyncio=asyncio):
             await until(
                 lambda: all({"resize": name} in processed for name in pictures),
                 "all messages are processed",

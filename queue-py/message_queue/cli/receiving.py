@@ -19,6 +19,7 @@ from message_queue.cli.program import (
     path_of,
 )
 from message_queue.client import Message, QueueClient, QueueError, Refused
+from message_queue.client._retries import backoff_ms
 from message_queue.client.errors import from_node_error
 from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
 from message_queue.vendor.nodekit.client import admin_client
@@ -29,8 +30,6 @@ from message_queue.vendor.nodekit.client.settings import SharedUrls
 MAX_PREFETCH = 100
 # Windows and Linux limit each environment variable, and macOS limits their total size.
 MAX_VARIABLE_BYTES = {"win32": 32_767, "darwin": 900 << 10}.get(sys.platform, 128 << 10)
-MAX_RETRY_DELAY_S = 3_600
-MAX_DOUBLINGS = 64  # Keeps the factor within the range of a float.
 CHECK_TIMEOUT_S = 4.0
 """How long the check for an empty queue may take. This allows for one failover."""
 FAILOVER_S = 3.0
@@ -336,9 +335,7 @@ class _Worker:
             if self._runner.last_signal:
                 await message.give_back()
                 return
-            factor = 2 ** min(message.attempt - 1, MAX_DOUBLINGS)
-            retry_delay_s = min(self._retry_s * factor, MAX_RETRY_DELAY_S)
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )
-            await message.nack(round(retry_delay_s * 1000))
+            await message.nack(backoff_ms(self._retry_s, message.attempt))

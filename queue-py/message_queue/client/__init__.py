@@ -2,9 +2,12 @@
 
     async with QueueClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"]) as q:
         await q.produce("jobs", {"resize": "cat.png"})
-        async for message in q.consume("jobs", prefetch=10):
-            async with message:  # Acks on success. Nacks if the block raises.
-                resize(message.body)
+        async for message in q.consume("jobs", prefetch=10, retry_delay=2):
+            try:
+                async with message:  # Acks on success. Nacks if the block raises.
+                    resize(message.body)
+            except Exception:
+                logging.exception("attempt %d failed", message.attempt)
 
 The client keeps a WebSocket open to the owner of each queue that it uses. If a node stops, fails or
 goes silent, the client moves to another one and resends the requests that have no response yet.

@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from message_queue.client._retries import RetryMonitor, backoff_ms
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
@@ -50,6 +51,7 @@ class DeliverySession(Protocol):
     """The part of `Session` that a delivery uses."""
 
     held: dict[str, Delivery]
+    retry_monitor: RetryMonitor
 
     @property
     def is_inherited(self) -> bool:
@@ -61,7 +63,7 @@ class DeliverySession(Protocol):
     def mark_finished(self, delivery: Delivery) -> None:
         """Record that the client no longer holds a message."""
 
-    def settle_in_background(self, op: str, delivery: Delivery) -> None:
+    def settle_in_background(self, op: str, delivery: Delivery, **fields: Any) -> None:
         """Settle a message without waiting for the response."""
 
     def handle_cancellation(self, delivery: Delivery) -> None:
@@ -73,6 +75,7 @@ class DeliverySource(Protocol):
 
     partition: int
     visibility_ms: int
+    retry_delay_s: float
 
     @property
     def session(self) -> DeliverySession:
@@ -146,6 +149,8 @@ class Delivery:
         """Whether an ack, nack or release has been started."""
         self.lost = False
         """Whether the lease was lost."""
+        self.is_removed = False
+        """Whether the message was removed while its lease was valid, for example by a purge."""
         self._subscription = subscription
         self._batch = batch
         self._is_confirmed = fields.receipt.endswith(".1")
@@ -156,9 +161,30 @@ class Delivery:
         reply = await self._request("extend", visibility_ms=visibility_ms)
         if reply.status in (404, 409):
             if not self.settled:
-                self.lost = True
-            raise LeaseLost(self.id)
-        check(reply)
+                self.on_receipt_rejected(reply)
+            if self.settled or self.lost:
+                raise LeaseLost(self.id)
+        else:
+            check(reply)
+
+    def on_receipt_rejected(self, reply: Reply) -> None:
+        """Set `is_removed` or `lost`, after a 404 or 409 for an extension, a nack or a release.
+
+        A message that disappears after its lease has ended may have been acked by another consumer.
+        """
+        # The response is 409 until the removal has committed. With a detail, it reports a move.
+        is_gone = reply.status == 404 or (
+            reply.body.get("error") == "Message is being settled" and "detail" not in reply.body
+        )
+        if is_gone and (self.is_removed or monotonic_ms() < self.leased_until_ms):
+            self.is_removed = True
+        else:
+            self.lost = True
+
+    @property
+    def retry_delay_ms(self) -> int:
+        """How long the next delivery is delayed if this attempt fails."""
+        return backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
 
     @property
     def can_start(self) -> bool:
@@ -195,12 +221,12 @@ class Delivery:
         self.visibility_ms = visibility_ms
         self.leased_until_ms = leased_ms + visibility_ms
         self._batch = None
-        self.lost = False
+        self.lost = self.is_removed = False
 
-    def settle_in_background(self, op: str) -> None:
+    def settle_in_background(self, op: str, **fields: Any) -> None:
         """Ack, nack or release the message without waiting for the response."""
         self._mark_settled()
-        self.session.settle_in_background(op, self)
+        self.session.settle_in_background(op, self, **fields)
 
     async def _request(self, op: str, **fields: Any) -> Reply:
         item = {"op": op, "message_id": self.id, "receipt": self.receipt, **fields}
@@ -218,7 +244,7 @@ class Delivery:
         if op != "ack":  # From now on, treat a redelivery as a new message.
             self.session.held.pop(self.id, None)
         try:
-            if op == "ack" and monotonic_ms() > self.leased_until_ms:
+            if op == "ack" and monotonic_ms() > self.leased_until_ms and not self.is_removed:
                 # Confirm the lease first. An ack would succeed even if another consumer had
                 # processed the message in the meantime.
                 await self.begin()
@@ -236,11 +262,14 @@ class Delivery:
                     self.session.settle_in_background(op, self)
                 if reply.status not in (404, 409):
                     raise Refused(reply.status, reply.body)
+                if op != "ack":  # Only an ack succeeds for a message that was removed.
+                    self.on_receipt_rejected(reply)
+                    break
                 # Retry if the message was redelivered to this client meanwhile (see `renew`).
                 self.lost = receipt == self.receipt
         except asyncio.CancelledError:
             # The outcome of the processing is known, so settle the message anyway.
-            self.session.settle_in_background(op, self)
+            self.session.settle_in_background(op, self, **fields)
             raise
         finally:
             self.session.mark_finished(self)

@@ -31,6 +31,7 @@ from typing import Any
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
+from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.background import (
@@ -106,8 +107,8 @@ class LeaseKeeper:
         self._probe_pending = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wake = asyncio.Event()
-        self._to_settle: deque[tuple[str, int, str, str]] = deque()
-        """The (op, partition, message ID, receipt) of each unsent ack, nack or release."""
+        self._to_settle: deque[tuple[int, dict[str, Any]]] = deque()
+        """The partition and the item of each unsent ack, nack or release."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._extending: set[Delivery] = set()
         self._poll_interval_s = MAX_POLL_INTERVAL_S
@@ -129,9 +130,10 @@ class LeaseKeeper:
         )
         self._wake_thread()
 
-    def settle(self, op: str, partition: int, message_id: str, receipt: str) -> None:
+    def settle(self, op: str, partition: int, message_id: str, receipt: str, **fields: Any) -> None:
         """Ack, nack or release a message in the background."""
-        self._to_settle.append((op, partition, message_id, receipt))
+        item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
+        self._to_settle.append((partition, item))
         self._wake_thread()
 
     async def stop(self) -> None:
@@ -189,9 +191,7 @@ class LeaseKeeper:
                     self._spawn(self._send(SETTLE_TIMEOUT_S, consumer.partition, item))
             for message in list(self._held.values()):
                 if not message.settled:
-                    self._to_settle.append(
-                        ("release", message.partition, message.id, message.receipt)
-                    )
+                    self.settle("release", message.partition, message.id, message.receipt)
             self._settle_all()
             if self._tasks:
                 await asyncio.wait(self._tasks, timeout=SHUTDOWN_TIMEOUT_S)
@@ -210,7 +210,8 @@ class LeaseKeeper:
         """Extend every lease that has used up a third of its duration."""
         for message in list(self._held.values()):
             due_ms = message.leased_until_ms - (1 - 1 / EXTENDS_PER_LEASE) * message.visibility_ms
-            if due_ms <= now_ms and not message.lost and message not in self._extending:
+            has_lease = not (message.lost or message.is_removed)
+            if due_ms <= now_ms and has_lease and message not in self._extending:
                 self._extending.add(message)
                 self._spawn(self._extend(message))
 
@@ -231,7 +232,7 @@ class LeaseKeeper:
 
     def _settle_all(self) -> None:
         while self._to_settle:
-            self._spawn(self._request(SETTLE_TIMEOUT_S, *self._to_settle.popleft()))
+            self._spawn(self._send(SETTLE_TIMEOUT_S, *self._to_settle.popleft()))
 
     def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
         task = asyncio.create_task(coroutine)
@@ -239,40 +240,26 @@ class LeaseKeeper:
         task.add_done_callback(self._tasks.discard)
 
     async def _extend(self, message: Delivery) -> None:
-        """Extend one lease, or mark the message as lost if the server rejects its receipt."""
+        """Extend one lease, or record that the server has rejected its receipt."""
         receipt, visibility_ms = message.receipt, message.visibility_ms
         requested_ms = monotonic_ms()
+        item = {
+            "op": "extend",
+            "message_id": message.id,
+            "receipt": receipt,
+            "visibility_ms": visibility_ms,
+        }
         try:
-            status = await self._request(
-                visibility_ms / 1000,
-                "extend",
-                message.partition,
-                message.id,
-                receipt,
-                visibility_ms=visibility_ms,
-            )
+            reply = await self._send(visibility_ms / 1000, message.partition, item)
         finally:
             self._extending.discard(message)
-        if status == 200:
+        if reply.status == 200:
             message.leased_until_ms = requested_ms + visibility_ms
-        elif status in (404, 409) and message.receipt == receipt and not message.settled:
-            message.lost = True
+        elif reply.status in (404, 409) and message.receipt == receipt and not message.settled:
+            message.on_receipt_rejected(reply)
 
-    async def _request(
-        self,
-        timeout_s: float,
-        op: str,
-        partition: int,
-        message_id: str,
-        receipt: str,
-        **fields: Any,
-    ) -> int:
-        """Send a request for one message. Return the status, or 0 if there was no response."""
-        item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
-        return await self._send(timeout_s, partition, item)
-
-    async def _send(self, timeout_s: float, partition: int, item: dict[str, Any]) -> int:
-        """Send an item. Return the status, or 0 if there was no response."""
+    async def _send(self, timeout_s: float, partition: int, item: dict[str, Any]) -> Reply:
+        """Send an item and return its response. The status is 0 if there was no response."""
         if self._connection is None:
             self._connection = StreamConnection(self._settings)
         op, message_id = item["op"], item.get("message_id")
@@ -283,10 +270,10 @@ class LeaseKeeper:
             )
         except QueueError as error:
             log.warning("cannot %s %s: %s", op, subject, error)
-            return 0
+            return Reply(0, {})
         if reply.status == 400:  # The lease has reached the 12-hour limit.
             log.warning("cannot %s %s: %s", op, subject, reply.body)
-        return reply.status
+        return reply
 
 
 _active_keepers: set[LeaseKeeper] = set()

@@ -11,6 +11,7 @@ from typing import Any, Self
 import msgspec
 
 from message_queue.client import tracing
+from message_queue.client._interruptions import is_interruption
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
@@ -30,8 +31,11 @@ class Message(AsyncOnly):
     OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
     span between receiving the message and entering the block, that span stays current instead.
 
-    If the block is canceled, or interrupted by Ctrl-C or `sys.exit`, the message returns to the
-    queue without counting as a failed attempt.
+    If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
+    message returns to the queue without counting as a failed attempt. A `sys.exit` in the job
+    itself does count, and so does one in a handler of SIGALRM or SIGABRT, which enforce time
+    limits. If another task calls `sys.exit`, asyncio cancels the block, even if the job has started
+    that task.
     """
 
     def __init__(self, delivery: Delivery) -> None:
@@ -157,7 +161,7 @@ class Message(AsyncOnly):
         Args:
             delay_ms: The same as `delay`, in milliseconds.
             delay: How long to wait before the message is delivered again, in seconds or as a
-                `timedelta`.
+                `timedelta`. The `retry_delay` of `consume` does not apply to this method.
 
         Raises:
             LeaseLost: The lease was lost before the nack took effect.
@@ -218,11 +222,13 @@ class Message(AsyncOnly):
             return
         if error is None:
             await self.ack()
-        elif not isinstance(error, Exception):
+        elif is_interruption(error):
             self._delivery.session.handle_cancellation(self._delivery)
         else:
+            now_s = asyncio.get_running_loop().time()
+            self._delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:
-                await self.nack()
+                await self.nack(self._delivery.retry_delay_ms)
             except QueueError as nack_error:
                 # Let the block's own exception propagate. The lease will expire anyway.
                 log.warning("cannot nack message %s: %s", self.id, nack_error)

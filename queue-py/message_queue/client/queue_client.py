@@ -28,6 +28,7 @@ from message_queue.vendor.nodekit.client.arguments import (
     Urls,
     merge_milliseconds,
     read_timeout,
+    to_seconds,
 )
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.client.errors import NodeError
@@ -336,6 +337,7 @@ class QueueClient(AsyncOnly):
         prefetch: int = 10,
         visibility: Duration | None = None,
         visibility_ms: int | None = None,
+        retry_delay: Duration = 0,
     ) -> AsyncGenerator[Message, None]:
         """Iterate over a queue's messages as they arrive, until the client is closed.
 
@@ -350,6 +352,10 @@ class QueueClient(AsyncOnly):
                 in seconds or as a `timedelta`. While the client runs, it extends the leases. The
                 minimum is 0.1 seconds, and the default is the queue's setting.
             visibility_ms: The same as `visibility`, in milliseconds.
+            retry_delay: How long a message waits for its second attempt if its block raises an
+                exception, in seconds or as a `timedelta`. The delay doubles with each further
+                attempt, and never exceeds one hour. By default, the retry is immediate. A waiting
+                message does not count toward `prefetch`, but it holds up the rest of its group.
 
         Yields:
             Each delivered message.
@@ -358,16 +364,17 @@ class QueueClient(AsyncOnly):
             Refused: The server rejected the subscription.
             Untrusted: The nodes' certificates cannot be verified.
             WrongService: The URLs do not lead to the message queue.
-            ValueError: `prefetch` or `visibility` is out of range.
+            ValueError: `prefetch`, `visibility` or `retry_delay` is out of range.
         """
         if type(prefetch) is not int or not 1 <= prefetch <= MAX_PREFETCH:
             raise ValueError(f"prefetch must be an integer between 1 and {MAX_PREFETCH}")
         visibility_ms = merge_milliseconds("visibility", visibility, visibility_ms)
         if visibility_ms is not None and visibility_ms < MIN_VISIBILITY_MS:
             raise ValueError(f"the visibility must be at least {MIN_VISIBILITY_MS} ms")
+        retry_delay_s = to_seconds(retry_delay, "retry_delay")
         check_name(queue, "queue")
         session = self._current_session()
-        subscription = Subscription(session, queue, prefetch, visibility_ms)
+        subscription = Subscription(session, queue, prefetch, visibility_ms, retry_delay_s)
         session.add_subscription(subscription)
         try:
             while (delivery := await subscription.next()) is not None:

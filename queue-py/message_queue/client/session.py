@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any, Protocol
 
 from message_queue.client._producing import Producer
+from message_queue.client._retries import RetryMonitor
 from message_queue.client.connection import RoutedSubscription, StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
@@ -55,6 +56,7 @@ class Session:
         self.held: dict[str, Delivery] = {}
         self.consumers: dict[Consumer, None] = {}
         self.suspect: Delivery | None = None
+        self.retry_monitor = RetryMonitor()
         self._settings = settings
         self._generation = forking.generation()
         self._subscriptions: list[OpenSubscription] = []
@@ -220,10 +222,12 @@ class Session:
         if not self._in_progress:
             self._idle.set()
 
-    def settle_in_background(self, op: str, delivery: Delivery) -> None:
+    def settle_in_background(self, op: str, delivery: Delivery, **fields: Any) -> None:
         """Settle a message through the lease keeper, which does not depend on this event loop."""
         if not self.is_inherited:
-            self.lease_keeper.settle(op, delivery.partition, delivery.id, delivery.receipt)
+            self.lease_keeper.settle(
+                op, delivery.partition, delivery.id, delivery.receipt, **fields
+            )
         self.mark_finished(delivery)
 
     def handle_cancellation(self, delivery: Delivery) -> None:
@@ -237,7 +241,10 @@ class Session:
         if len(self._interrupted) == MAX_INTERRUPTED_IDS:
             self._interrupted.clear()
         self._interrupted.add(delivery.id)
-        delivery.settle_in_background("nack" if canceled_before else "release")
+        if canceled_before:
+            delivery.settle_in_background("nack", delay_ms=delivery.retry_delay_ms)
+        else:
+            delivery.settle_in_background("release")
 
     async def wait_until_idle(self, within_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""

@@ -38,12 +38,18 @@ class Subscription:
     """
 
     def __init__(
-        self, session: Session, queue: str, prefetch: int, visibility_ms: int | None
+        self,
+        session: Session,
+        queue: str,
+        prefetch: int,
+        visibility_ms: int | None,
+        retry_delay_s: float = 0.0,
     ) -> None:
         self.session = session
         self.partition = partition_of(queue)
         self.visibility_ms = visibility_ms or 30_000
         """The lease duration of the latest delivery: the requested one, or the queue's setting."""
+        self.retry_delay_s = retry_delay_s
         self.link: Link | None = None
         self._requested_visibility_ms = visibility_ms
         self._queue = queue
@@ -181,7 +187,8 @@ class Subscription:
                 self._arrived.clear()
                 await self._arrived.wait()
             delivery = self._buffer[0]
-            if delivery.lost:  # The application has not seen this message, so drop it silently.
+            if delivery.lost or delivery.is_removed:
+                # The application has not seen this message, so drop it silently.
                 self._buffer.popleft()
                 self.session.mark_finished(delivery)
                 self.free_slot()

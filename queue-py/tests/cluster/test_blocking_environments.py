@@ -188,6 +188,44 @@ def after_main_thread():
 atexit.register(lambda: QueueClient(url).produce(queue, "at exit"))
 threading.Thread(target=after_main_thread).start()
 """
+BLOCKING_JOB = """
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+client.produce_many(queue, [0, 1])
+for message in client.consume(queue):
+    with message:
+        {}
+        while True:
+            time.sleep(0.01)
+"""
+ASYNCIO_JOB = """
+import asyncio, message_queue
+
+async def main():
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, sys.exit, 1)
+    async with message_queue.QueueClient(url) as client:
+        await client.produce_many(queue, [0, 1])
+        async for message in client.consume(queue):
+            async with message:
+                {}
+                await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+SIGTERM_FROM_OUTSIDE = "os.system(f'(sleep 0.1; kill {os.getpid()}) &')"
+EXITS = {
+    "job": (BLOCKING_JOB.format("sys.exit(1)"), "", 2),
+    "handler": (BLOCKING_JOB.format(SIGTERM_FROM_OUTSIDE), "", 1),
+    **{
+        f"{library}-handler": (BLOCKING_JOB.format(SIGTERM_FROM_OUTSIDE), patch, 1)
+        for library, patch in MONKEY_PATCHES.items()
+    },
+    "async-job": (ASYNCIO_JOB.format("sys.exit(1)"), "", 2),
+    "async-thread": (ASYNCIO_JOB.format("await asyncio.to_thread(sys.exit, 1)"), "", 2),
+    "async-handler": (ASYNCIO_JOB.format("signal.raise_signal(signal.SIGTERM)"), "", 1),
+    "loop-handler": (ASYNCIO_JOB.format("signal.raise_signal(signal.SIGHUP)"), "", 1),
+}
+"""Programs that exit during a job, each with its monkey patch and the message's next attempt."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -269,3 +307,14 @@ async def test_delivery_that_is_unread_at_exit_returns_to_its_queue(cluster: Clu
 async def test_garbage_collected_client_closes_its_connections(cluster: Cluster) -> None:
     assert await run(cluster, "dropped", DROPPED) == 0
     assert await counts(cluster, "dropped") == (5, 0)
+
+
+@pytest.mark.parametrize("queue", EXITS)
+async def test_exit_counts_as_an_attempt_unless_a_signal_caused_it(
+    cluster: Cluster, queue: str
+) -> None:
+    program, patch, next_attempt = EXITS[queue]
+    assert await run(cluster, queue, program, patch) == 1
+    async with cluster.client(0) as client:
+        messages = (await get(client, f"/consume?queue={queue}&max=2")).json["messages"]
+    assert [message["attempt"] for message in messages] == [next_attempt, 1]

@@ -1,0 +1,62 @@
+"""The distinction between a job that was interrupted and a job that has failed.
+
+Both can end with `SystemExit` and any exit code, so the client checks where the exception was
+raised. Python runs a signal handler on top of the interrupted code, which puts the handler into the
+traceback. The client therefore does not have to replace the application's handlers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import signal
+from itertools import pairwise
+from traceback import walk_tb
+from types import FrameType
+from typing import Final
+
+_STOP_SIGNALS: Final = frozenset(
+    number
+    for number in signal.Signals
+    if number.name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK", "SIGUSR1", "SIGUSR2")
+)
+"""SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether an exception means that a job was canceled or stopped by a signal."""
+    if isinstance(error, Exception):
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_interruption, error.exceptions))
+    return (
+        isinstance(error, asyncio.CancelledError | GeneratorExit)
+        or type(error).__name__ == "GreenletExit"  # The cancellation of gevent and eventlet.
+        or _is_caused_by_signal(error)
+    )
+
+
+def _is_caused_by_signal(error: BaseException | None) -> bool:
+    # A job can catch the handler's exception and then exit, as click does after Ctrl-C.
+    return error is not None and (
+        isinstance(error, KeyboardInterrupt)
+        or any(_is_stop_handler(frame) for frame, _ in walk_tb(error.__traceback__))
+        or _is_caused_by_signal(error.__context__)
+    )
+
+
+def _is_stop_handler(frame: FrameType) -> bool:
+    """Return whether a frame belongs to a call of a stop signal's handler.
+
+    The arguments, a signal number and a frame, identify any kind of callable, even if it has
+    uninstalled itself. A handler that has deleted its arguments is recognized by its code.
+    """
+    names, varargs_name, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if varargs_name and isinstance(varargs := values.get(varargs_name), tuple):
+        arguments += varargs
+    for number, interrupted_frame in pairwise(arguments):
+        if isinstance(number, int) and isinstance(interrupted_frame, FrameType):
+            return number in _STOP_SIGNALS
+    handlers = map(signal.getsignal, _STOP_SIGNALS)
+    return any(getattr(handler, "__code__", None) is frame.f_code for handler in handlers)
