@@ -72,10 +72,11 @@ def test_boolean_flag_needs_no_value() -> None:
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["--peer=a"], "unrecognized arguments: --peer=a"),
+        (["--peer=a"], "unrecognized arguments: --peer "),
         (["--capacty=1"], r"did you mean --capacity\?"),
         (["--dat_dir=x"], r"did you mean --data_dir\?"),
-        (["word"], "unrecognized arguments: word"),
+        (["word"], r"unrecognized arguments: a value without a flag after --\w+$"),
+        ([f"--cluster_secret_file={'5e' * 32}"], "<hidden>"),
         (["--capacity"], "--capacity: expected a value"),
         (["--capacity", "--insecure"], "--capacity: expected a value"),
         (["--capacity=0"], "--capacity: expected a positive integer, got '0'"),

@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 import click
 
 from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.cli.commands import describe_usage_error
+from secure_store.vendor.nodekit.config.settings import hide_credentials
 from secure_store.vendor.nodekit.observability.logs import one_line
 from secure_store.vendor.nodekit.system import process
 
@@ -39,10 +41,10 @@ def exit_on_failure() -> Iterator[None]:
         except click.exceptions.Exit as e:
             exit_code = e.exit_code
         except click.UsageError as e:
-            _print_error(" ".join(e.format_message().split()))
+            _print_error(" ".join(describe_usage_error(e).split()))
             exit_code = 2
         except ConfigError as e:
-            _print_error(str(e))
+            _print_error(hide_credentials(str(e)))
             exit_code = 2
         except CommandError as e:
             print(e, file=sys.stderr)  # noqa: T201 - command output

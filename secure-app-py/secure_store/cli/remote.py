@@ -130,7 +130,9 @@ def read_token(path: str | None) -> str:
             token = _read_stdin_line() if path == "-" else encoding.read_stripped(expand_path(path))
         except (OSError, ValueError) as e:
             reason = getattr(e, "strerror", None) or e
-            raise ConfigError(f"--token_file: {path}: {reason}") from None
+            # A name that is not a file's may be the token itself.
+            name = f" {path}:" if os.path.exists(expand_path(path)) else ""
+            raise ConfigError(f"--token_file:{name} {reason}") from None
         missing_message = f"--token_file: {path} contains no token"
     token = _unwrap_token(encoding.strip(token))
     if not token:

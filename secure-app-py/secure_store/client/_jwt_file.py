@@ -9,11 +9,6 @@ from pathlib import Path
 from secure_store.vendor.nodekit.formats import encoding
 
 
-def contains_jwt(file_name: str) -> bool:
-    """Return whether a JWT was passed as a file's name, which an error must then not quote."""
-    return re.search(r"eyJ[\w-]+\.eyJ", file_name) is not None
-
-
 def find_regular_file(file: str | os.PathLike[str]) -> Path | None:
     """Return a file's absolute path, or None if it is missing or can be read only once.
 
@@ -26,6 +21,6 @@ def find_regular_file(file: str | os.PathLike[str]) -> Path | None:
 
 def read_jwt(file: str | os.PathLike[str]) -> str:
     """Return the JWT in a file, or raise `OSError` or `ValueError`."""
-    if contains_jwt(os.fspath(file)):
+    if re.search(r"eyJ[\w-]+\.eyJ", os.fspath(file)):  # An `OSError` would quote the JWT.
         raise ValueError("jwt_file takes the name of a file: pass the JWT itself as jwt")
     return encoding.read_stripped(Path(file).expanduser())

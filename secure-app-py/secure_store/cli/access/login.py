@@ -14,7 +14,6 @@ from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE, expand_p
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, connection_options
 from secure_store.client import NewSecretId, NewToken, SecureClient
-from secure_store.client._jwt_file import contains_jwt
 from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
 
@@ -110,8 +109,8 @@ def _prepare_approle_login(role_id: str | None, file: str | None, out: str | Non
 
 def _read_credential(option: str, file: str, description: str, out: str | None) -> str:
     """Return the text of a file that `--out` must not replace, or raise `ConfigError`."""
-    if contains_jwt(file):
-        raise ConfigError(f"{option} takes the name of a file, and not a JWT")
+    if file != "-" and not os.path.exists(expand_path(file)):  # The name may be the secret itself.
+        raise ConfigError(f"{option}: cannot find the file. Pass its name, not the {description}")
     if out and expand_path(out).resolve() == expand_path(file).resolve():
         raise ConfigError(f"--out: {out} contains the {description} and will not be overwritten")
     try:
