@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from secure_store.transport.forwarder import Forwarder
+from secure_store.transport.forwarder import MAX_HANDSHAKES, Forwarder
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -70,3 +71,34 @@ async def test_write_is_not_repeated_after_disconnect(method: str, has_crashed: 
             await forwarder.request(method, "/v1/secret/data/k", {}, b"{}").__aenter__()
         await forwarder.stop()
     assert (writes, raised.value.details["definite"]) == ([b"{}"], False)
+
+
+async def test_burst_connects_gradually_and_slow_requests_block_no_other(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    all_arrived = asyncio.Barrier(10 * MAX_HANDSHAKES)
+    connect, connecting, counts = aiohttp.TCPConnector.connect, set(), []
+
+    async def count_and_connect(*args, **kwargs):
+        connecting.add(asyncio.current_task())
+        counts.append(len(connecting))
+        connection = await connect(*args, **kwargs)
+        connecting.remove(asyncio.current_task())
+        return connection
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        await all_arrived.wait()
+        return web.Response()
+
+    async def forward() -> None:
+        async with forwarder.request("POST", "/set", {}, b"{}") as response:
+            assert response.status == 200
+
+    monkeypatch.setattr(aiohttp.TCPConnector, "connect", count_and_connect)
+    async with RawTestServer(respond) as primary:
+        url = str(primary.make_url("")).rstrip("/")
+        forwarder = Forwarder(SimpleNamespace(anonymous=True), lambda: url)
+        for _ in range(2):  # The second burst reuses the connections.
+            await asyncio.gather(*(forward() for _ in range(all_arrived.parties)))
+        await forwarder.stop()
+    assert max(counts) == MAX_HANDSHAKES
