@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from secure_store import SecureClient, Trust
 from secure_store.api.pipeline import access
 from store_support.simulated_host import Host
 from store_support.simulated_pair import ADMIN_TOKEN, FROM_PRIMARY, SimulatedPair, simulated
@@ -149,3 +150,29 @@ async def test_audit_failure_keeps_outcome_unknown(pair: SimulatedPair) -> None:
     with mock.patch.object(access, "wait_for_audit", side_effect=access.audit_unavailable_error()):
         reply = await pair.set(pair.b, "k", 1, FORWARD)
     assert (reply.json["error"], reply.json["definite"]) == ("Audit log unavailable", False)
+
+
+@simulated()
+async def test_disconnected_replica_does_not_call_a_new_token_invalid(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    pair.partition(a, b)
+    await asyncio.sleep(SILENCE_S)
+    await pair.until_written(a, "k", 1)
+    token = (await pair.request(a, "POST", "/tokens", {"roles": ["user"]})).json["token"]
+    for path, headers, status in (
+        ("/get?key=k", None, 421),
+        ("/v1/secret/data/k", None, 307),
+        ("/get?key=k", FORWARD, 503),
+        ("/watch", None, 421),
+        ("/watch", FORWARD, 503),
+        ("/status", None, 401),
+    ):
+        assert (await pair.request(b, "GET", path, None, headers, token=token)).status == status
+    assert (await pair.request(b, "GET", "/list", token="never-issued")).status == 401
+    trust = Trust(cert=[node.files / "pinned.crt" for node in pair.nodes])
+    async with SecureClient(pair.urls[::-1], token, tls=trust) as store:
+        assert (await store.get("k")).value == 1
+    pair.loop.net.heal()
+    await pair.until_ready()
+    for node in pair.nodes:
+        assert (await pair.request(node, "GET", "/list", token=token + "x")).status == 401

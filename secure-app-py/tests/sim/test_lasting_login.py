@@ -183,3 +183,14 @@ async def test_token_that_the_program_renews_is_not_replaced(pair):
             await store.renew_self()
             await store.set("k", 1)
         assert await count_logins(pair) == 1
+
+
+@simulated()
+async def test_watch_outlasts_an_expiry_while_the_primary_is_down(pair):
+    async with logged_in(pair, timeout=3) as store, aclosing(store.watch()) as changes:
+        await store.get("k")
+        change = asyncio.ensure_future(anext(changes))
+        await pair.stop(pair.a)
+        await asyncio.sleep(3 * TTL_S)
+        await pair.set(await pair.start(), "k", 1)
+        assert (await change).value == 1

@@ -42,11 +42,7 @@ def authenticate(context: RequestContext) -> None:
         if not _TOKEN_PARAMETERS.isdisjoint(name.lower() for name, _ in parameters):
             # Released `error` value: tokens are accepted only in a header.
             raise _invalid_request_error("A token must not stand in the URL")
-    token = (
-        bearer_token(context.headers)
-        if context.dialect is None
-        else context.dialect.token(context.headers)
-    )
+    token = request_token(context)
     if not token:
         raise ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": REALM})
     authenticator = context.service.authenticator
@@ -54,6 +50,11 @@ def authenticate(context: RequestContext) -> None:
     if principal is None:
         raise _count_invalid_token(context)
     context.principal = principal
+
+
+def request_token(context: RequestContext) -> str:
+    """Return the token that a request presents, or "" if there is none."""
+    return (context.dialect.token if context.dialect else bearer_token)(context.headers)
 
 
 def bearer_token(headers: Mapping[str, str]) -> str:

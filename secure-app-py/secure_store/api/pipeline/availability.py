@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
-from secure_store.api.pipeline.forwarding import is_always_forwarded
+from secure_store.api.pipeline.forwarding import is_always_forwarded, should_forward
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.service import Availability
+from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.health import not_ready
 from secure_store.vendor.nodekit.http.routes import Route
@@ -34,7 +35,10 @@ def admit(route: Route, context: RequestContext) -> None:
             access.authenticate(context)
         except ApiError as e:
             has_credentials = route.dialect is not None or "Authorization" in context.headers
-            if availability is Availability.SERVING or e.status == 400 or not has_credentials:
+            if e.status == 400 or not has_credentials:
+                raise
+            if availability is Availability.SERVING:
+                _redirect_if_token_may_be_new(route, context)
                 raise
             raise not_ready(availability.value) from None  # The token may be valid elsewhere.
     if is_always_forwarded(route):  # Decide this before a large body is parsed.
@@ -49,6 +53,21 @@ def admit(route: Route, context: RequestContext) -> None:
     if availability is Availability.CONFLICT and route.is_write:
         raise ApiError(503, context.service.routing.conflict(), headers=RETRY_HEADERS)
     raise not_ready(availability.value)
+
+
+def _redirect_if_token_may_be_new(route: Route, context: RequestContext) -> None:
+    """Raise a 421 or a 503 if the primary may have issued a token since the link went down."""
+    routing = context.service.routing
+    is_current = routing.accepts_writes() or routing.connected_primary_url()
+    is_local = route.is_node_specific or not route.needs_data  # The primary is no substitute.
+    if is_current or is_local or not access.request_token(context).startswith(TOKEN_PREFIX):
+        return
+    error = access.not_primary_error(context.service)
+    # Forwarding needs the link. `SecureApi.admit` would also let the unauthenticated request pass.
+    if should_forward(route, context, error):
+        reason = "this replica does not know the token"
+        raise ApiError(503, "Primary is not reached", headers=RETRY_HEADERS, reason=reason)
+    raise error
 
 
 def _expects_cluster(route: Route, context: RequestContext) -> bool:
