@@ -9,6 +9,7 @@ import msgspec
 
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.core.access.policy import has_irregular_segment
 from secure_store.vault.dialect import JSON, find_token, stable_uuid
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -99,7 +100,10 @@ async def leader(request: RequestContext) -> Response:
 
 
 def unknown_route(path: str) -> ApiError:
-    """Return the 404 error for a path below `/v1/` that the store does not implement."""
+    """Return the error for a path below `/v1/` that the store does not implement."""
+    # After a 404, a client would conclude that the secret does not exist.
+    if path and has_irregular_segment(path.removesuffix("/")):
+        return ApiError(400, f"the path {path!r} has an empty or '.' segment")
     return ApiError(
         404,
         f'no handler for route "{path}": this store implements KV version 2 and only part of sys/ '

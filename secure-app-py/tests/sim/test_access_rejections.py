@@ -472,3 +472,26 @@ async def test_hidden_mount_looks_as_if_it_were_not_enabled(pair: SimulatedPair)
         assert str(await read_mounts(token)).count("Salaries") == 3
     reply = await pair.request(pair.a, "GET", "/v1/sys/mounts/hr/data/x", token="nobody")
     assert (reply.json["path"], "Salaries" in str(reply.json)) == ("hr/data/x/", False)
+
+
+@simulated()
+async def test_empty_segment_is_not_reported_as_a_missing_secret(pair: SimulatedPair) -> None:
+    for path in ("/secret/data/k", "secret//data/k", "a//b/data/k", "secret/data//k", "/sys/auth"):
+        assert (await pair.get(pair.a, f"/v1/{path}")).status == 400, path
+    assert (await pair.get(pair.a, "/v1/sys/unknown/")).status == 404
+
+
+@simulated()
+async def test_openapi_describes_the_fields_of_errors(pair: SimulatedPair) -> None:
+    schemas = (await pair.get(pair.a, "/openapi.json")).json["components"]["schemas"]
+    conflict = {"op": "set", "key": "k", "value": 1, "expected_version": 7}
+    replies = [
+        await pair.request(pair.a, "POST", "/txn", {"ops": [conflict]}),
+        await pair.set(pair.a, "", 1),
+    ]
+    await pair.stop(pair.a)
+    replies += [await pair.set(pair.b, "k", 1, {"X-Forward": each}) for each in ("true", "false")]
+    assert [reply.status for reply in replies] == [409, 400, 503, 421]
+    for reply in replies:
+        assert reply.json.keys() <= schemas["Refusal"]["properties"].keys()
+    assert schemas["Refusal"]["required"] == ["error"]

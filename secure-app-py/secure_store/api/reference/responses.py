@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from secure_store.api.service import Listing as Listing
 from secure_store.api.service import VersionInfo
@@ -28,17 +28,52 @@ class _StrictResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Base class for responses that have no additional fields."""
 
 
-class Refusal(msgspec.Struct, frozen=True):
+class _ErrorDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """The optional fields of an error in either format.
+
+    Attributes:
+        definite: With 503, false if the request may have taken effect despite the error.
+        reason: With 503, why the node cannot serve the request. Example: "catching up with the
+            primary"
+        primary: With 421, the primary's URL, or null if it is not known. Example:
+            "https://127.0.0.1:8000"
+        current_version: With 409 or 412, the key's current version. Example: 2
+        index: The position of the operation that has failed in a transaction. Example: 0
+        field: The name of the invalid field. Example: "key"
+        max_bytes: The size limit that a value exceeds. Example: 1048576
+        limit: The size limit that the request body exceeds, in bytes. Example: 2097152
+        epoch: After a rejected promotion, this node's epoch. Example: 1
+        seq: After a rejected promotion, the number of this node's last record. Example: 42
+        last_contact_ms_ago: After a rejected promotion, the time since the last contact with the
+            primary, or null if it is not known. Example: 5000
+    """
+
+    definite: bool | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
+    primary: str | UnsetType | None = UNSET
+    current_version: int | UnsetType = UNSET
+    index: int | UnsetType = UNSET
+    field: str | UnsetType = UNSET
+    max_bytes: int | UnsetType = UNSET
+    limit: int | UnsetType = UNSET
+    epoch: int | UnsetType = UNSET
+    seq: int | UnsetType = UNSET
+    last_contact_ms_ago: int | UnsetType | None = UNSET
+
+
+class Refusal(_ErrorDetails, frozen=True):
     """An error response, which may have further fields with details.
 
     Attributes:
         error: A fixed string that identifies the kind of error. Example: "Invalid field"
+        detail: An explanation for people, whose wording may change. Example: "must be printable"
     """
 
     error: str
+    detail: str | UnsetType = UNSET
 
 
-class Problem(msgspec.Struct, frozen=True):
+class Problem(_ErrorDetails, frozen=True):
     """An error response in RFC 9457 format, sent for `Accept: application/problem+json`.
 
     Attributes:
