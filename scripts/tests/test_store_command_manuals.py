@@ -92,9 +92,12 @@ async def test_jwt_login_of_ci_jobs(jwt_runner):
         redirect_issuers(jwt_runner, issuer.url)
         await jwt_runner.run_examples("secure-app-py/docs/jwt.md", "GitHub Actions")
         inputs = jwt_page_yaml("GitHub Actions")["jobs"]["deploy"]["steps"][0]["with"]
-        jwt = signer().sign(iss=issuer.url, aud=inputs["jwtGithubAudience"])
-        login = f"vault write auth/{inputs['path']}/login role={inputs['role']} jwt={jwt}"
-        assert '["user"]' in await jwt_runner.run(login)
+        claims = {"iss": issuer.url, "repository_id": "456", "ref": "refs/heads/main"}
+        for repository in ("acme/shop", "acme@123/shop@456"):  # GitHub issues both forms.
+            subject = f"repo:{repository}:ref:refs/heads/main"
+            jwt = signer().sign(sub=subject, aud=inputs["jwtGithubAudience"], **claims)
+            login = f"vault write auth/{inputs['path']}/login role={inputs['role']} jwt={jwt}"
+            assert '["user"]' in await jwt_runner.run(login)
 
         await jwt_runner.run_examples("secure-app-py/docs/jwt.md", "GitLab")
         job = jwt_page_yaml("GitLab")["deploy"]

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from secure_store.core.issuer_proxy import IssuerProxy, parse_hosts, parse_proxy
 from secure_store.core.replication.messages import Mode, Role
 from secure_store.vendor.nodekit.config import addresses, settings
 from secure_store.vendor.nodekit.config.address_settings import (
@@ -185,6 +186,18 @@ class Config:
         "How the audit log records key names: in plaintext (plain) or hashed (hmac).",
         default="plain",
     )
+    issuer_proxy: IssuerProxy | None = setting(
+        parse_proxy,
+        "HTTP proxy for fetching the keys of JWT issuers, as http://[USER:PASSWORD@]HOST:PORT. "
+        "Pass a password in the environment variable, because other users can see flags.",
+        default=None,
+    )
+    issuer_no_proxy: tuple[str, ...] = setting(
+        parse_hosts,
+        "Comma-separated hosts and domains of the issuers to reach without --issuer_proxy, such "
+        "as a Kubernetes API server.",
+        default=(),
+    )
     behind_nat: bool = setting(yes_or_no, BEHIND_NAT_HELP, default=False)
     max_body_bytes: int = setting(
         positive_int, "Maximum size of a request body, in bytes.", default=2 << 20
@@ -219,6 +232,8 @@ class Config:
         values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None
         values["cert"] = values["cert"] or Path(DEFAULT_CERT)
         values["key"] = values["key"] or Path(DEFAULT_KEY)
+        if self.issuer_proxy is not None:
+            values["issuer_proxy"] = replace(self.issuer_proxy, direct_hosts=self.issuer_no_proxy)
         if values["data_dir"] is None:
             values["data_dir"] = Path("data") / self.node_id
         if not self.audit_files:

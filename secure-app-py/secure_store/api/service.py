@@ -23,6 +23,7 @@ from secure_store.core.access.limiter import AuthFailureLimiter
 from secure_store.core.access.policy import PolicySet, Verb
 from secure_store.core.access.policy_review import Policies
 from secure_store.core.access.tokens import Principal, RoleSets, TokenSet
+from secure_store.core.issuer_proxy import IssuerProxy
 from secure_store.core.keyspace.changes import Change
 from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.keyspace.kv import KeyState
@@ -228,6 +229,8 @@ class RoleMonitor(Protocol):
 
 class IssuerMonitor(Protocol):
     """The refresher of the keys of JWT issuers."""
+
+    proxy: IssuerProxy | None
 
     async def refresh_on_demand(self, path: str) -> bool:
         """Refresh a mount's keys within the rate limit. Return False if the last fetch failed."""

@@ -75,8 +75,10 @@ class Authorizer:
         return any(exceeds_permissions(requested, policies.compiled(bound)) for bound in bounds)
 
     def log_unauthenticated(self, action: str) -> None:
-        """Log a request without a valid token."""
-        self._explainer.event(f"DENIED nobody: {action} (no valid token)")
+        """Log a request without a valid token, or a rejected login."""
+        is_login = action in ("login", "vault/login")
+        reason = "the audit log has the reason" if is_login else "no valid token"
+        self._explainer.event(f"DENIED nobody: {action} ({reason})")
 
     def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""

@@ -21,6 +21,7 @@ import msgspec
 from secure_store.api.jwt_login import issuer, registry
 from secure_store.api.jwt_login.entries import IssuerConfig, KeySet, Mount
 from secure_store.api.service import Availability, Service
+from secure_store.core.issuer_proxy import IssuerProxy
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.node.engine import wall_ms
@@ -62,7 +63,8 @@ class _Schedule:
 class IssuerMonitor:
     """The refresher of the issuers' keys."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service, proxy: IssuerProxy | None) -> None:
+        self.proxy = proxy
         self._service = service
         self._schedules: dict[str, _Schedule] = {}  # By the mount's path.
         self._tasks = BackgroundTasks(
@@ -157,7 +159,7 @@ class IssuerMonitor:
         if stored is None or stored[0].config != config:
             raise _MountChangedError
         try:
-            key_set = await issuer.load_keys(config)
+            key_set = await issuer.load_keys(config, self.proxy)
         except issuer.IssuerError:
             self._require_unchanged(*stored)
             raise

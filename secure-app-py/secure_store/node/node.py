@@ -195,7 +195,7 @@ class StoreNode:
         self.directory = OpenDirectory(directory, engine, self.disk.files)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
         self.role_monitor = RoleMonitor(self, access_files, self.routing.primary_command)
-        self.issuers = IssuerMonitor(self)
+        self.issuers = IssuerMonitor(self, config.issuer_proxy)
         self._master_key_monitor = MasterKeyMonitor(config, keyring)
         self.health = Health(
             config,

@@ -24,7 +24,7 @@ from secure_store.vault.dialect import (
     reject_unsupported_headers,
     unknown_field_warnings,
 )
-from secure_store.vault.fields import parse_key_values, parse_metadata
+from secure_store.vault.fields import parse_key_values, parse_metadata, split_names
 from secure_store.vault.token_settings import TokenFields, UseCount, reject_cidrs
 from secure_store.vault.tokens import new_token_response
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
@@ -113,6 +113,8 @@ def read_role(request: RequestContext) -> Response:
         "secret_id_ttl": settings.secret_id_ttl_ms // 1000,
         **token_settings.describe(settings),
     }
+    if settings.names_default_policy:
+        data["token_policies"] = sorted({*settings.roles, "default"})
     return _respond(request, data)
 
 
@@ -142,11 +144,13 @@ def _requested_settings(request: RequestContext, body: _RoleBody) -> dict[str, o
         raise ApiError(400, "local_secret_ids is not supported: all data is replicated")
     if parse_duration(body.token_explicit_max_ttl):
         raise ApiError(400, "token_explicit_max_ttl is not supported: use token_max_ttl")
+    policies = {name.lower() for name in split_names(body.requested_policies)}
     return token_settings.requested_changes(
         request,
         body,
         secret_id_ttl_ms=token_settings.optional_duration(body.secret_id_ttl),
         secret_id_uses=body.secret_id_num_uses,
+        names_default_policy=None if body.requested_policies is None else "default" in policies,
     )
 
 

@@ -5,14 +5,24 @@ Tokens and AppRole are always enabled. The JWT and Kubernetes methods can be ena
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
+from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
 from secure_store.api.jwt_login import registry
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.core.access.policy import MAX_KEY_BYTES, contains_path
 from secure_store.core.keyspace.internal_keys import APPROLES_PREFIX
-from secure_store.vault.dialect import NO_CONTENT, envelope, no_content, plugin_fields, read_body
+from secure_store.vault.dialect import (
+    NO_CONTENT,
+    envelope,
+    no_content,
+    parse_duration,
+    plugin_fields,
+    read_body,
+)
 from secure_store.vault.fields import Description, is_default
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -20,12 +30,12 @@ _CONFIG = {"default_lease_ttl": 0, "max_lease_ttl": 0, "token_type": "default-se
 _NO_SETTINGS = "a login method has no settings: set the TTLs of each {} instead"
 
 
-def _describe(method: str, description: str, uid: str = "") -> dict[str, object]:
+def _describe(method: str, description: str, uid: str = "", **settings: object) -> dict[str, Any]:
     return {
         "type": method,
         "description": description,
         "accessor": f"auth_{method}_{uid or 'secure_store'}",
-        "config": _CONFIG,
+        "config": _CONFIG | settings,
         "options": None,
         **plugin_fields(f"auth/{uid or method}"),
     }
@@ -43,11 +53,13 @@ class _Body(msgspec.Struct, frozen=True):
     config: dict[str, object] | None = None
 
 
-def visible_methods(request: RequestContext) -> dict[str, dict[str, object]]:
+def visible_methods(request: RequestContext) -> dict[str, dict[str, Any]]:
     """Describe the built-in methods, and the mounts in which the caller may administer anything."""
     authorizer, principal = request.service.authorizer, request.principal
     return _BUILT_IN_METHODS | {
-        f"{mount.path}/": _describe(mount.type, mount.description, mount.uid)
+        f"{mount.path}/": _describe(
+            mount.type, mount.description, mount.uid, **mount.inert_settings
+        )
         for mount, _ in registry.all_mounts(request.service)
         if authorizer.allows(principal, "admin", "admin")
         or authorizer.allows_below(principal, "admin", f"auth/{mount.path}")
@@ -66,7 +78,7 @@ def read_method(request: RequestContext) -> Response:
     method = visible_methods(request).get(f"{path}/")
     if method is None:
         raise ApiError(400, f"No auth engine at {path}/")
-    data = {**_CONFIG, "description": method["description"]} if is_tune else method
+    data = {**method["config"], "description": method["description"]} if is_tune else method
     return envelope(request, msgspec.json.encode(data), mount_type="system", is_flattened=True)
 
 
@@ -78,12 +90,12 @@ async def enable_method(request: RequestContext) -> Response:
     if is_tune:
         if f"{path}/" in _BUILT_IN_METHODS:
             raise ApiError(400, _NO_SETTINGS.format("AppRole"))
-        _reject_token_limits(request, body)
-        return no_content(await registry.set_description(request, path, body.description))
+        settings = _read_inert_settings(request, body)
+        return no_content(await registry.tune(request, path, body.description, settings))
     match body.type:
         case "jwt" | "kubernetes" as method:
-            _reject_token_limits(request, body)
-            return no_content(await registry.enable(request, path, method, body.description or ""))
+            description, settings = body.description or "", _read_inert_settings(request, body)
+            return no_content(await registry.enable(request, path, method, description, settings))
         case "approle" if path == "approle":
             return NO_CONTENT
         case "approle":
@@ -111,12 +123,22 @@ def _split_path(request: RequestContext) -> tuple[str, bool]:
     return path.removesuffix("/tune").rstrip("/"), path.endswith("/tune")
 
 
-def _reject_token_limits(request: RequestContext, body: _Body) -> None:
-    """Raise ApiError 400 for a mount's setting that would limit its tokens in Vault."""
+def _read_inert_settings(request: RequestContext, body: _Body) -> dict[str, object]:
+    """Return the settings to read back. Raise ApiError 400 for one that limits tokens in Vault."""
     settings = (body.config or {}) | read_body(request, dict[str, object])
+    inert_settings: dict[str, object] = {}
     for name, default in _CONFIG.items():
-        if settings.get(name) not in (default, "system") and not is_default(settings.get(name)):
+        if (value := settings.get(name)) in (None, ""):
+            continue
+        if value in (default, "system") or is_default(value):
+            inert_settings[name] = default
+        elif name.endswith("_ttl") and parse_duration(str(value)) == DEFAULT_TTL_MS:
+            inert_settings[name] = DEFAULT_TTL_MS // 1000
+        else:
             raise ApiError(400, _NO_SETTINGS.format("role"), field=name)
+    if (visibility := settings.get("listing_visibility")) in ("hidden", "unauth"):
+        inert_settings["listing_visibility"] = visibility
+    return inert_settings
 
 
 def reject_method(request: RequestContext) -> Response:

@@ -12,6 +12,7 @@ from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import validate_key
+from secure_store.core.access.tokens import inherited_principal
 from secure_store.vault import jwt_config, jwt_roles
 from secure_store.vault.dialect import envelope, no_content, read_body, reject_unsupported_headers
 from secure_store.vault.tokens import new_token_response
@@ -78,6 +79,13 @@ async def write_role(request: RequestContext) -> Response:
     def update(mount: Mount, old: RoleSettings) -> RoleSettings:
         nonlocal warnings
         settings, warnings = jwt_roles.apply_request(request, mount.type, old)
+        config_writer = inherited_principal(settings.roles, mount.ceilings)
+        if request.service.authorizer.would_escalate(config_writer, settings.roles):
+            warnings.append(
+                "Logins will lack some permissions of token_policies, because the token that wrote "
+                f"{registry.config_path(mount.path)} lacks them. Check that configuration, and "
+                "write it again with a token that has those permissions"
+            )
         return settings
 
     headers = await registry.put_role(request, *_authorize_role(request), update)

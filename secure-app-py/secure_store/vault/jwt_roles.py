@@ -178,8 +178,8 @@ def _apply_kubernetes_fields(
     if not any(settings.audiences):
         raise ApiError(
             400,
-            "audience is required: name the audience of the pod's projected token. A pod's default "
-            "token usually has the audience https://kubernetes.default.svc.cluster.local",
+            "audience is required: name the audience of the pod's projected token. The audience "
+            "of a default token depends on the cluster, and a rejected login reports it",
         )
     return settings
 

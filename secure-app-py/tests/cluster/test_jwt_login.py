@@ -89,6 +89,14 @@ def test_conflicting_mount_is_refused(store, mount):
     assert log_in(store, mount).status == 200
 
 
+def test_tuned_settings_without_an_effect_are_read_back(store):
+    write(store, "sys/auth/tuned", {"type": "jwt", "config": {"max_lease_ttl": "768h"}})
+    write(store, "sys/auth/tuned/tune", {"listing_visibility": "unauth", "max_lease_ttl": ""})
+    settings = store.send("GET", "/v1/sys/auth/tuned/tune").json["data"]
+    assert (settings["max_lease_ttl"], settings["listing_visibility"]) == (768 * 3600, "unauth")
+    write(store, "sys/auth/tuned/tune", settings)
+
+
 def test_discovery_binds_the_issuer_and_follows_a_rotation(store):
     with running_issuer() as issuer:
         mount = enable(store, oidc_discovery_url=issuer.url, default_role="CI")
@@ -195,8 +203,12 @@ def test_administrator_cannot_gain_permissions_through_a_role_or_the_keys(store,
     # The manager chooses the keys first, and an administrator adds a stronger role afterward.
     store.send("DELETE", f"/v1/auth/{mount}/role/ci")
     write(store, f"auth/{mount}/config", own_keys, token=manager)
-    write(store, f"auth/{mount}/role/ci", ROLE)
+    (warning,) = store.send("POST", f"/v1/auth/{mount}/role/ci", ROLE).json["warnings"]
+    assert f"auth/{mount}/config" in warning
     assert read_status(store, token_of(store, mount, jwt=signer("manager").sign())) == 403
+    write(store, f"auth/{mount}/config", {"jwt_validation_pubkeys": signer().pem})
+    write(store, f"auth/{mount}/role/ci", ROLE)
+    assert read_status(store, token_of(store, mount)) == 200
 
 
 def test_audit_log_names_the_subject_and_no_file_contains_the_jwt(store, mount):

@@ -342,3 +342,15 @@ def test_login_replaces_its_file_only_after_a_success(store: Store, tmp_path: Pa
         tokens.append(out.read_text().strip())
     assert tokens[0] != tokens[1] == tokens[2]
     assert store.send("GET", "/whoami", token=tokens[2]).status == 200
+
+
+def test_default_policy_is_read_back_as_written(store: Store) -> None:
+    path = "/v1/auth/approle/role/with-default"
+    for body, policies in (
+        ({"token_policies": "user,Default"}, ["default", "user"]),
+        ({"token_ttl": "1h"}, ["default", "user"]),
+        ({"policies": "user"}, ["user"]),
+    ):
+        assert store.send("POST", path, body).status == 204
+        assert store.send("GET", path).json["data"]["token_policies"] == policies
+        assert store.client().approle("with-default")["roles"] == ["user"]

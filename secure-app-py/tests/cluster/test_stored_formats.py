@@ -11,8 +11,11 @@ import tarfile
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from secure_store.api.credentials.approle_registry import AppRoleSettings
+from secure_store.api.jwt_login.entries import Mount
 from secure_store.core.keyspace.changes import KeySettings, decode_changes
 from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.replication.effects import Repair
@@ -260,3 +263,10 @@ async def test_jwt_mounts_roles_and_tokens_are_readable(pair: SimulatedPair) -> 
     pair.write_tokens(pair.b, {"ops": "undefined"})  # This static token has written all entries.
     pair.b.send_sighup()
     assert [await read_verbs(token) for token in tokens] == [None, None, []]
+
+
+def test_settings_that_are_only_read_back_are_readable() -> None:
+    entries = json.loads((FIXTURES / "inert_settings.json").read_bytes())
+    assert msgspec.convert(entries["approle_settings"], AppRoleSettings).names_default_policy
+    mount = msgspec.convert(entries["mount"], Mount)
+    assert mount.inert_settings == {"max_lease_ttl": 2764800, "listing_visibility": "unauth"}

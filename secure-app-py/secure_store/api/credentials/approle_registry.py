@@ -64,6 +64,9 @@ class AppRoleSettings(TokenSettings, frozen=True, kw_only=True):
 
     secret_id_ttl_ms: int = 0
     secret_id_uses: int = 0
+    # Whether `token_policies` named `default`, which `roles` usually omits. This has no effect.
+    # Vault's API reads the name back, because Terraform would try to add it in every plan.
+    names_default_policy: bool = False
 
 
 class AppRole(msgspec.Struct, frozen=True):

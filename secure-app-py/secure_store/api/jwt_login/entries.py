@@ -59,6 +59,8 @@ class Mount(msgspec.Struct, frozen=True):
     config: IssuerConfig | None = None  # None until the mount is configured.
     key_set: KeySet = KeySet()
     ceilings: Ceilings = ()  # From the token that has written `config`.
+    # Tuned settings that have no effect. They are read back, so that tools see no drift.
+    inert_settings: dict[str, object] = {}
 
     @property
     def key(self) -> str:

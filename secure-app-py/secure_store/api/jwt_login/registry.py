@@ -127,14 +127,20 @@ async def _write(context: RequestContext, build_ops: Callable[[], list[Op]]) -> 
 
 
 async def enable(
-    context: RequestContext, path: str, mount_type: MountType, description: str
+    context: RequestContext,
+    path: str,
+    mount_type: MountType,
+    description: str,
+    inert_settings: dict[str, object],
 ) -> Headers:
     """Create a mount."""
     validate_key(path, "path")
     # Those segments would make the paths of the mount's endpoints ambiguous.
     if has_irregular_segment(path) or {"role", "tune"} & set(path.split("/")[1:]):
         raise ApiError(400, f"the path {path!r} has an empty, '.', 'role' or 'tune' segment")
-    mount = Mount(path, secrets.token_hex(8), mount_type, description)
+    mount = Mount(
+        path, secrets.token_hex(8), mount_type, description, inert_settings=inert_settings
+    )
     context.detail = f"type={mount_type}"
 
     def build_ops() -> list[Op]:
@@ -146,14 +152,21 @@ async def enable(
     return await _write(context, build_ops)
 
 
-async def set_description(context: RequestContext, path: str, description: str | None) -> Headers:
-    """Change a mount's description, unless `description` is None."""
+async def tune(
+    context: RequestContext, path: str, description: str | None, inert_settings: dict[str, object]
+) -> Headers:
+    """Change some of a mount's inert settings, and its description unless that is None."""
 
     def build_ops() -> list[Op]:
         mount, version = require_mount(context.service, path)
-        if description is None:
+        if description is None and not inert_settings:
             return []
-        return [SetOp(mount.key, _encode(replace(mount, description=description)), version)]
+        updated = replace(
+            mount,
+            description=mount.description if description is None else description,
+            inert_settings=mount.inert_settings | inert_settings,
+        )
+        return [SetOp(mount.key, _encode(updated), version)]
 
     return await _write(context, build_ops)
 
@@ -182,7 +195,7 @@ async def configure(context: RequestContext, mount: Mount, config: IssuerConfig)
     ceilings = token_lifecycle.login_ceilings(context, context.principal.roles)
     access.reject_escalation(context, granted_role_sets(service, mount))
     try:
-        key_set = await issuer.load_keys(config)
+        key_set = await issuer.load_keys(config, service.issuers.proxy)
     except issuer.IssuerError as e:
         advice = ""
         if mount.type == "kubernetes" and not config.pem_keys:

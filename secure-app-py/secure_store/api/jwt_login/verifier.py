@@ -3,12 +3,13 @@
 The signature is checked on its own first. The audit entry of a rejected JWT can then name a subject
 that is authentic, and a caller without a signed JWT learns nothing about the JWT roles.
 
-The reason for a rejection goes to the client and the audit log. It therefore quotes neither the JWT
-nor the values that a JWT role expects.
+The reason for a rejection goes to the client and the audit log. It quotes the signed claim that has
+failed, but neither the JWT itself nor the values that a JWT role expects.
 """
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,14 +22,13 @@ from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS, PublicKe
 from secure_store.core.access.claims import find_claim, find_mismatch
 
 MAX_JWT_CHARACTERS = 16 * 1024
+MAX_QUOTED_CHARACTERS = 300
 DEFAULT_LEEWAY_MS = 60_000
 # Any other `typ` marks a JWT for another purpose, such as a logout (RFC 8725, section 3.11).
 _LOGIN_TYPES = ("jwt", "jose", "at+jwt")
 _REASONS: dict[type[Exception], str] = {
     jwt.ExpiredSignatureError: "the JWT has expired",
     jwt.ImmatureSignatureError: "the JWT is not valid yet: check the clocks",
-    jwt.InvalidIssuerError: 'the claim "iss" is not the configured issuer',
-    jwt.InvalidAudienceError: 'the claim "aud" names no audience of the role',
 }
 
 
@@ -57,6 +57,7 @@ class SignedJwt:
     text: str = field(repr=False)
     key: PublicKey
     subject: str
+    payload: str = field(repr=False)  # The claims as JSON text.
 
 
 def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> SignedJwt:
@@ -69,7 +70,8 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
         for key in _candidate_keys(header, key_set, algorithms):
             with suppress(jwt.InvalidSignatureError):  # Try the next key.
                 payload = jwt.PyJWS(key.algorithms).decode(text, load(key), key.algorithms).decode()
-                return SignedJwt(text, key, msgspec.json.decode(payload, type=_StandardClaims).sub)
+                subject = msgspec.json.decode(payload, type=_StandardClaims).sub
+                return SignedJwt(text, key, subject, payload)
     except (jwt.PyJWTError, msgspec.DecodeError, UnicodeError, RecursionError):
         raise JwtRejectedError("the JWT is malformed") from None
     raise UnknownKeyError("no known key of the issuer verifies the signature")
@@ -108,6 +110,10 @@ def check_claims(signed: SignedJwt, issuer: str, settings: RoleSettings) -> dict
         )
     except jwt.MissingRequiredClaimError as e:
         raise JwtRejectedError(f'the claim "{e.claim}" is missing') from None
+    except jwt.InvalidIssuerError:
+        raise _claim_error(signed, "iss", "is not the configured issuer") from None
+    except jwt.InvalidAudienceError:
+        raise _claim_error(signed, "aud", "names no audience of the role") from None
     except jwt.PyJWTError as e:
         raise JwtRejectedError(_REASONS.get(type(e), "the JWT is malformed")) from None
     mismatch = find_mismatch(claims, settings.bound_claims, uses_globs=settings.uses_globs)
@@ -115,6 +121,14 @@ def check_claims(signed: SignedJwt, issuer: str, settings: RoleSettings) -> dict
         mismatch = "sub"
     if mismatch is None:
         return claims
-    if find_claim(claims, mismatch) is None:
-        raise JwtRejectedError(f'the claim "{mismatch}" is missing')
-    raise JwtRejectedError(f'the claim "{mismatch}" has no value and type that the role allows')
+    raise _claim_error(signed, mismatch, "has no value and type that the role allows")
+
+
+def _claim_error(signed: SignedJwt, name: str, problem: str) -> JwtRejectedError:
+    """Return an error that quotes a claim as JSON, which shows its type and escapes line breaks."""
+    value = find_claim(json.loads(signed.payload), name)
+    if value is None:
+        return JwtRejectedError(f'the claim "{name}" is missing')
+    text = json.dumps(value)
+    excerpt = text if len(text) <= MAX_QUOTED_CHARACTERS else f"{text[:MAX_QUOTED_CHARACTERS]}..."
+    return JwtRejectedError(f'the claim "{name}" {problem}: the JWT has {excerpt}')

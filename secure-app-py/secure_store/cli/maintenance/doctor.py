@@ -84,6 +84,8 @@ _IGNORED_NODE_FLAGS = (
     "--replication",
     "--policies_file",
     "--audit_keys",
+    "--issuer_proxy",
+    "--issuer_no_proxy",
     "--max_body_bytes",
     "--log_format",
     "--log_level",

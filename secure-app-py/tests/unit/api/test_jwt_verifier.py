@@ -158,3 +158,21 @@ def test_malformed_key_does_not_hide_the_others(algorithm):
     ]
     malformed += [{name: jwk[name] for name in jwk if name != missing} for missing in jwk]
     assert verify(signer("other").sign(), *keys.from_jwks([*malformed, signer("other").jwk]))
+
+
+@pytest.mark.parametrize(
+    ("change", "ending"),
+    [
+        ({"aud": ["https://kubernetes.default.svc"]}, '["https://kubernetes.default.svc"]'),
+        ({"iss": "other"}, '"other"'),
+        ({"sub": "a\nb"}, r'"a\nb"'),
+        ({"project": 22}, "has 22"),
+        ({"project": "x" * 5000}, "x..."),
+    ],
+)
+def test_rejection_quotes_the_presented_value_only(change, ending):
+    text = signer().sign(**{"iss": "expected", "project": "expected", **change})
+    with pytest.raises(JwtRejectedError) as raised:
+        verify(text, issuer="expected", bound_claims={"project": "expected"})
+    assert str(raised.value).endswith(ending)
+    assert not any(value in str(raised.value) for value in ("expected", AUDIENCE, SUBJECT))
