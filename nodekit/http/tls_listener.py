@@ -19,6 +19,7 @@ import ssl
 from collections.abc import Callable, Coroutine
 
 from ..observability.request_log import log_limit
+from ..system.listeners import EXHAUSTED_PAUSE_S, accept_forever
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +71,9 @@ class TlsListener:
         try:
             self._loop.add_reader(self._listening_socket, self._accept)
         except NotImplementedError:
-            self._accept_task = self._loop.create_task(self._accept_by_task())
+            self._accept_task = self._loop.create_task(
+                accept_forever(listening_socket, self._start_inspection)
+            )
         return self.close
 
     def close(self) -> None:
@@ -92,12 +95,14 @@ class TlsListener:
                 return  # The kernel's backlog holds the others, which then use no descriptors.
             try:
                 connection, _ = self._listening_socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except (BlockingIOError, InterruptedError, ConnectionError):
                 return
             except OSError as e:  # Out of file descriptors. Pause to serve existing connections.
                 log.error("cannot accept connections: %s", e)
                 self._loop.remove_reader(self._listening_socket)
-                self._resume_timer = self._loop.call_later(1.0, self._resume_accepting)
+                self._resume_timer = self._loop.call_later(
+                    EXHAUSTED_PAUSE_S, self._resume_accepting
+                )
                 return
             connection.setblocking(False)
             self._evict_if_full()
@@ -118,19 +123,10 @@ class TlsListener:
         # A task that is canceled before its first step would not close its socket.
         self._loop.call_soon(task.cancel)
 
-    async def _accept_by_task(self) -> None:
-        while True:
-            try:
-                connection, _ = await self._loop.sock_accept(self._listening_socket)
-            except ConnectionError as e:
-                log.debug("a client disconnected before it was accepted: %s", e)
-            except OSError as e:
-                log.error("cannot accept connections: %s", e)
-                await asyncio.sleep(1.0)
-            else:
-                connection.setblocking(False)
-                self._evict_if_full()
-                self._track_handshake(self._inspect_by_task(connection))
+    def _start_inspection(self, connection: socket.socket) -> None:
+        connection.setblocking(False)
+        self._evict_if_full()
+        self._track_handshake(self._inspect_by_task(connection))
 
     async def _inspect_by_task(self, connection: socket.socket) -> None:
         first_bytes = b""

@@ -21,10 +21,11 @@ import socket
 import struct
 import sys
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, Literal, TypeVar
 
 from testkit.cluster.ports import Reservation
+from testkit.vendor.listeners import start_accepting
 
 Direction = Literal["forward", "backward", "both"]
 T = TypeVar("T")
@@ -109,7 +110,7 @@ class LinkProxy:
         self._target_port = int(port)
         self._reservation = Reservation()  # Keeps the port reserved while the link is cut.
         self._is_cut = False
-        self._server: asyncio.Server | None = None
+        self._stop_accepting: Callable[[], None] = lambda: None
         self._handlers: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._closed = False
@@ -159,8 +160,10 @@ class LinkProxy:
 
     async def _listen(self) -> None:
         listener = socket.create_server(("127.0.0.1", self._reservation.port))
-        self._server = await asyncio.start_server(
-            self._handle_connection, sock=listener, backlog=256
+        self._stop_accepting = await start_accepting(
+            listener,
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._handle_connection),
+            backlog=256,
         )
 
     def _direction_states(self, direction: Direction) -> list[_DirectionState]:
@@ -178,9 +181,7 @@ class LinkProxy:
 
     async def _cut(self) -> None:
         self._is_cut = True
-        if self._server is not None:
-            self._server.close()
-            self._server = None
+        self._stop_accepting()
         await self._reset()
 
     async def _reset(self) -> None:

@@ -15,6 +15,7 @@ from aiohttp.typedefs import Handler
 from testkit.playground.protocol import load_protocol
 from testkit.playground.session import MAX_STEPS, SessionCache, StepError, new_story
 from testkit.sim.loading import SERVICES
+from testkit.vendor.listeners import start_accepting
 from testkit.visualize import page
 
 HOST: Final = "127.0.0.1"
@@ -82,8 +83,10 @@ async def serve(port: int) -> AsyncIterator[str]:
     with socket.create_server((HOST, port)) as listener:
         runner = web.AppRunner(_create_app(), shutdown_timeout=1)
         await runner.setup()
+        assert runner.server is not None
+        stop_accepting = await start_accepting(listener, runner.server)
         try:
-            await web.SockSite(runner, listener).start()
             yield f"http://{HOST}:{listener.getsockname()[1]}/"
         finally:
+            stop_accepting()
             await runner.cleanup()

@@ -14,13 +14,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
 from secure_store.config import Address
 from secure_store.vendor.nodekit.observability.request_log import log_limit
 from secure_store.vendor.nodekit.peers.dialing import connect_socket
 from secure_store.vendor.nodekit.peers.resolver import resolve
+from secure_store.vendor.nodekit.system.listeners import start_accepting
 from secure_store.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ class Relay:
         self._nodes = nodes
         self._max_connections = max_connections
         self._primary_id = ""
-        self._server: asyncio.Server | None = None
+        self._stop_accepting: Callable[[], None] = lambda: None
         self._tasks = BackgroundTasks(
             lambda error: log.error("relaying a connection failed", exc_info=error)
         )
@@ -60,12 +61,14 @@ class Relay:
 
     async def start(self, listening_socket: socket.socket) -> None:
         """Start accepting clients."""
-        self._server = await asyncio.start_server(self._accept, sock=listening_socket)
+        self._stop_accepting = await start_accepting(
+            listening_socket,
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._accept),
+        )
 
     async def stop(self) -> None:
         """Stop accepting clients, and close all connections."""
-        if self._server is not None:
-            self._server.close()
+        self._stop_accepting()
         await self._tasks.stop()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
