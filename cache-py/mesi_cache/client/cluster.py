@@ -55,7 +55,7 @@ class Cluster:
     """The nodes of one cluster, as seen by a client.
 
     Methods that take `fail_after_s` use it for reads whose caller has an alternative to the cache.
-    Such a read tries each node at most once, within that time.
+    Such a read tries each node at most once, within that time after it has left the client's queue.
 
     Attributes:
         waits_for_restart: Whether to keep trying while no node accepts a connection.
@@ -169,7 +169,8 @@ class Cluster:
             return self._limits
         if self.group.monitor.first_choice().health is Health.SILENT:
             return None  # Probes detect when a node responds again.
-        return Limits(min(fail_after_s or self._timeout_s, self._timeout_s), retry_s=0.0)
+        timeout_s = min(fail_after_s or self._timeout_s, self._timeout_s)
+        return Limits(timeout_s, retry_s=0.0, queue_s=self._timeout_s - timeout_s)
 
     async def _deliver(self, request: Request, limits: Limits | None) -> tuple[Row, str]:
         """Return the result of a request, and the URL of the node that served it, if any."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextlib import AsyncExitStack
 from typing import Self
 
 import msgspec
@@ -121,10 +122,11 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
 
     async def close(self) -> None:
         """Give up all copies and connections. The client reconnects if it is used again."""
-        if self._reader.near is not None:
-            await self._reader.near.release()
-        await self._memoize_cache.memoized.stop_probing()
-        await self._cluster.group.close()
+        async with AsyncExitStack() as steps:  # These run in reverse, even after a cancellation.
+            steps.push_async_callback(self._cluster.group.close)
+            steps.push_async_callback(self._memoize_cache.memoized.stop_probing)
+            if self._reader.near is not None:
+                await self._reader.near.release()
 
     async def rows(self, keys: Iterable[str]) -> dict[str, Row]:
         """Read several keys without decoding their values or raising for individual keys.
@@ -206,7 +208,7 @@ class _MemoizeCache:
     """The cache interface that `memoize` needs, over HTTP."""
 
     def __init__(self, cluster: Cluster, reader: Reader) -> None:
-        self.memoized = Shared()
+        self.memoized = Shared(lambda: max(node.dequeued_s for node in cluster.group.nodes))
         self._cluster = cluster
         self._reader = reader
 

@@ -22,6 +22,7 @@ from mesi_cache.core.near.messages import (
 )
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety, build_target, encode_headers
 from mesi_cache.vendor.nodekit.client.nodes import Node
+from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.client.transport.connecting import open_connection
 from mesi_cache.vendor.nodekit.peers.frames import OutgoingStream
 
@@ -150,7 +151,7 @@ class NearStream:
 async def _connect(home: str, nodes: Sequence[Node]) -> OutgoingStream:
     request = Request("GET", build_target(PATH, {"home": home}), Safety.READ, b"", _UPGRADE_HEADERS)
     for node in nodes:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        async with ResponseTimeout(CONNECT_TIMEOUT_S):
             frames, status = await _upgrade(node, request)
         if status == "101":
             return frames

@@ -12,6 +12,8 @@ from collections.abc import Callable, Coroutine
 from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.
 from typing import Any, TypeVar
 
+from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
+
 CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
 
 T = TypeVar("T")
@@ -39,5 +41,5 @@ class HostLoop:
     async def call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Run `function` on this loop. Raise TimeoutError if the loop is blocked."""
         future = asyncio.run_coroutine_threadsafe(function(*args), self._loop)
-        async with asyncio.timeout(CALL_TIMEOUT_S):
+        async with ResponseTimeout(CALL_TIMEOUT_S):
             return await asyncio.wrap_future(future)

@@ -9,12 +9,17 @@ is healthy has a circuit of its own.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from mesi_cache.core.records import Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.errors import CacheUnavailable, NotRunning
+from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
+from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
+
+log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 0.5
 PROBE_INTERVAL_S = 0.5
@@ -37,10 +42,19 @@ class Cache(Protocol):
 
 
 class CircuitBreaker:
-    """A cache wrapper that detects an outage within `REQUEST_TIMEOUT_S` and then fails fast."""
+    """A cache wrapper that detects an outage within `REQUEST_TIMEOUT_S` and then fails fast.
 
-    def __init__(self, cache: Cache) -> None:
+    A busy caller is no outage. If its own delays opened a circuit, a burst would bypass the cache.
+
+    Args:
+        cache: The cache.
+        backlog_moved_s: Returns when a request last left the queues of an HTTP client.
+    """
+
+    def __init__(self, cache: Cache, backlog_moved_s: Callable[[], float] | None = None) -> None:
         self._cache = cache
+        self._backlog_moved_s = backlog_moved_s
+        self._warnings = RateLimitedLogger()
         self._open_homes: set[str] = set()
         self._open_keys: dict[str, str] = {}  # Key -> its home.
         self._probes: dict[str, asyncio.Task[None]] = {}  # One task per home.
@@ -68,7 +82,7 @@ class CircuitBreaker:
                 Unavailable(True, "The key's home has not responded recently"), key
             )
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            async with ResponseTimeout(REQUEST_TIMEOUT_S, self._backlog_moved_s):
                 return await request()
         except TimeoutError:
             self._open_circuit(key)
@@ -86,6 +100,11 @@ class CircuitBreaker:
         self._open_homes.add(home)
         self._open_keys[key] = home
         if home not in self._probes:
+            self._warnings.log(
+                log,
+                f"a request to {home or 'the cache'} has failed or timed out: memoized functions "
+                "run without the cache for its keys until it responds",
+            )
             task = self._probes[home] = asyncio.ensure_future(self._probe_until_healthy(home))
             task.add_done_callback(lambda _: self._close_circuits(home))
 
@@ -113,7 +132,7 @@ class CircuitBreaker:
 
     async def _responds(self, key: str, timeout_s: float | None = None) -> bool:
         try:
-            async with asyncio.timeout(timeout_s):
+            async with ResponseTimeout(timeout_s, self._backlog_moved_s):
                 await self._cache.read(key)
         except TimeoutError:
             return False

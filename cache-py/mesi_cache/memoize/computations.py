@@ -34,7 +34,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -58,6 +58,7 @@ MAX_RESULT_BYTES = MAX_VALUE_BYTES
 NESTED_WAIT_S = 20.0  # Shorter than gunicorn's worker timeout.
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
+T = TypeVar("T")
 Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
 
@@ -103,13 +104,16 @@ class Computations:
     that token may therefore use the computation's result.
     """
 
-    def __init__(self, cache: WatchableCache) -> None:
+    def __init__(
+        self, cache: WatchableCache, backlog_moved_s: Callable[[], float] | None = None
+    ) -> None:
         self._cache = cache
-        self.breaker = CircuitBreaker(cache)
+        self.breaker = CircuitBreaker(cache, backlog_moved_s)
         self._token_prefix = secrets.token_hex(8)
         self._token_numbers = count()
         self._running: dict[str, asyncio.Task[bytes]] = {}  # By token.
         self._claims: dict[str, asyncio.Task[asyncio.Task[bytes] | None]] = {}  # By cache key.
+        self._unsent_reads: dict[str, asyncio.Task[Any]] = {}  # By cache key.
 
     async def result(
         self, function: CachedFunction, key: str, compute: Compute, unusable: bytes | None
@@ -150,9 +154,11 @@ class Computations:
         loop, is_nested = asyncio.get_running_loop(), is_nested_call()
         deadline_s = loop.time() + NESTED_WAIT_S
         while True:
-            found, generation = await asyncio.gather(
-                self.breaker.read(key), self._read_generation(function)
+            key_read = self._share_read(key, lambda: self.breaker.read(key))
+            generation = await asyncio.shield(
+                self._share_read(function.generation_key, lambda: self._read_generation(function))
             )
+            found = await asyncio.shield(key_read)
             token = _claim_token(found, generation)
             if token is None and found is not None and found.value != unusable:
                 return found.value
@@ -176,6 +182,23 @@ class Computations:
                 claim = self._start_claim(call, found.version if found else 0)
                 if (computation := await asyncio.shield(claim)) is not None:
                     return computation
+
+    def _share_read(self, key: str, read: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+        """Let the callers of one iteration of the event loop share a read of `key`.
+
+        A caller never joins a read that has already started, because it could miss an invalidation.
+        """
+
+        async def start() -> T:
+            del self._unsent_reads[key]
+            return await read()
+
+        task = self._unsent_reads.get(key)
+        if task is None or task.cancelled():
+            # Unlike `create_task`, this never starts the task eagerly.
+            task = self._unsent_reads[key] = asyncio.Task(start())
+            task.add_done_callback(consume_exception)
+        return task
 
     async def _read_generation(self, function: CachedFunction) -> str:
         """Return the function's generation. Create or renew it, so that it outlives a result."""

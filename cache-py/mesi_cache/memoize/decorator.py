@@ -80,9 +80,14 @@ class Memoized(Protocol[P, T_co]):
 
 
 class Shared:
-    """The state that all memoized functions of one cache share."""
+    """The state that all memoized functions of one cache share.
 
-    def __init__(self) -> None:
+    Args:
+        backlog_moved_s: See `CircuitBreaker`.
+    """
+
+    def __init__(self, backlog_moved_s: Callable[[], float] | None = None) -> None:
+        self._backlog_moved_s = backlog_moved_s
         self.names = NameRegistry()
         # Tasks belong to one event loop, so each loop has its own state.
         self._by_loop: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Computations] = (
@@ -97,7 +102,7 @@ class Shared:
         """Return the computations of the running event loop."""
         loop = asyncio.get_running_loop()
         if loop not in self._by_loop:
-            self._by_loop[loop] = Computations(cache)
+            self._by_loop[loop] = Computations(cache, self._backlog_moved_s)
         return self._by_loop[loop]
 
     async def stop_probing(self) -> None:

@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from lock_manager.client.cluster import Cluster
-from lock_manager.vendor.nodekit.client.monitor import NodeMonitor
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -34,7 +33,7 @@ async def test_requests_are_sent_from_the_callers_thread(async_client, name, mon
     assert senders == {(path, threading.current_thread()) for path in ("/acquire", "/release")}
 
 
-@pytest.mark.parametrize("form", ["dropped", "stored", "awaited by a task"])
+@pytest.mark.parametrize("form", ["dropped", "stored", "awaited by a task", "canceled"])
 async def test_release_completes_while_the_loop_is_blocked(async_client, client, name, form):
     lock = async_client.locks([name, f"{name}2"], ttl_ms=None)
     held = await lock.acquire_handle()
@@ -42,8 +41,11 @@ async def test_release_completes_while_the_loop_is_blocked(async_client, client,
     if form == "dropped":
         release = None
     elif form == "awaited by a task":
-        release = asyncio.ensure_future(release)
+        release = asyncio.create_task(release)
         await asyncio.sleep(0)
+    elif form == "canceled":
+        asyncio.create_task(release).cancel()
+        release = None
     with client.locks([name, f"{name}2"], wait=60):
         pass
     if release is not None:
@@ -79,18 +81,43 @@ def test_each_short_lived_loop_closes_its_connections(client, name):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_client_does_not_keep_a_discarded_loop_alive(client, name, monkeypatch):
+def test_client_does_not_keep_a_discarded_loop_alive(client, name, caplog):
     @client.lock(name)
     async def view():
         return weakref.ref(asyncio.get_running_loop())
 
-    # A discarded loop would also discard the task that refreshes the members, with a warning.
-    monkeypatch.setattr(NodeMonitor, "refresh_if_due", lambda *_: None)
     loops = [asyncio.SelectorEventLoop().run_until_complete(view()) for _ in range(5)]
     asyncio.run(view())
     for _ in range(2):  # The first collection only runs the finalizers.
         gc.collect()
     assert [loop() for loop in loops] == [None] * 5
+    assert "Task was destroyed" not in caplog.text
+
+
+@pytest.mark.filterwarnings("error")
+async def test_read_on_a_short_lived_loop_closes_its_connection(async_client, name):
+    for _ in range(3):
+        assert await asyncio.to_thread(asyncio.run, async_client.holders(name)) == []
+    gc.collect()
+
+
+async def test_canceled_close_leaves_no_connection(async_client, name, monkeypatch):
+    loop, transports = asyncio.get_running_loop(), []
+
+    async def record(*args, connect=loop.create_connection, **kwargs):
+        transport, protocol = await connect(*args, **kwargs)
+        transports.append(transport)
+        return transport, protocol
+
+    monkeypatch.setattr(loop, "create_connection", record)
+    async with async_client.lock(name):
+        await async_client.holders(name)
+    closing = asyncio.create_task(async_client.close())
+    while not closing.done():  # A cancel scope of anyio cancels every await too.
+        await asyncio.sleep(0)
+        closing.cancel()
+    assert transports
+    assert all(transport.is_closing() for transport in transports)
 
 
 async def test_tasks_of_concurrent_loops_take_turns(async_client, name):

@@ -119,7 +119,7 @@ class AsyncioTransport(Transport):
         home_loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         super().__init__(clock or _loop_time)
-        self._home_loop = home_loop
+        self.home_loop = home_loop
         # The pools by the ID of their loop, which keeps them alive through their connections. A
         # strong reference here would keep the descriptors of a discarded loop open.
         self._pools: WeakValueDictionary[int, _Pool] = WeakValueDictionary()
@@ -201,7 +201,7 @@ class AsyncioTransport(Transport):
         if pool is None or pool.loop is not loop:
             if (pool := self._pools.get(id(loop))) is None:
                 pool = self._pools[id(loop)] = _Pool(loop, self.now)
-                if self._home_loop not in (None, loop):
+                if self.home_loop not in (None, loop):
                     pool.close_with_loop()
             self._latest_pool = pool
         return pool

@@ -55,12 +55,19 @@ class Reply(msgspec.Struct, frozen=True):
 class Cluster(NodeGroup):
     """The nodes of a lock cluster. Members that the application did not list are discovered.
 
+    Args:
+        settings: How to reach the nodes.
+        transport: The transport for the requests.
+        discover: A replacement for `start_discovery`.
+
     Attributes:
         has_responded: Whether any node has given a final response.
     """
 
-    def __init__(self, settings: Settings, transport: Transport) -> None:
-        super().__init__(settings, transport, self._discover_members)
+    def __init__(
+        self, settings: Settings, transport: Transport, discover: Callable[[], None] | None = None
+    ) -> None:
+        super().__init__(settings, transport, discover or self.start_discovery)
         self.has_responded = False
 
     def review(self, response: Response) -> review.Verdict:
@@ -148,6 +155,10 @@ class Cluster(NodeGroup):
             raise Unavailable(message, definite=error.definite) from None
         self.has_responded = True
         return Reply(response.status, response.fields(), response.sent_s)
+
+    def start_discovery(self) -> None:
+        """Update the list of nodes without waiting for the result."""
+        self.transport.spawn(self._discover_members())
 
     async def _discover_members(self) -> None:
         """Learn the addresses of the current members, in case the known nodes go down or leave."""

@@ -134,7 +134,8 @@ def not_held() -> RuntimeError:
     """Return the error for a release without a hold."""
     return RuntimeError(
         "cannot release a lock that is not held by this caller. To release the hold of another "
-        "caller, use its handle or its owner="
+        "caller, use its handle or its owner=. acquire_handle() returns a handle that any task or "
+        "thread can release"
     )
 
 

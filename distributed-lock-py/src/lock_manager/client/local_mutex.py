@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from lock_manager.client.background import CallerLoop
+from lock_manager.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from lock_manager.vendor.nodekit.system.tasks import set_result_if_pending
 
 
@@ -52,19 +53,22 @@ class LocalMutexes:
                 self._waiters[name] = None
         return True
 
-    async def acquire(self, names: Sequence[str], timeout_s: float | None) -> None:
+    async def acquire(self, names: Sequence[str], timeout_s: float) -> float:
         """Acquire the mutexes for `names`, which must be sorted to avoid deadlocks.
 
+        Returns:
+            The remaining part of `timeout_s`, which may be 0 or infinite.
+
         Raises:
-            TimeoutError: They were not all available within `timeout_s`, which may be 0 or None.
+            TimeoutError: They were not all available in time.
         """
-        deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         for count, name in enumerate(names):
             try:
-                await self._acquire_one(name, deadline_s)
+                timeout_s = await self._acquire_one(name, timeout_s)
             except BaseException:
                 self.release(names[:count])
                 raise
+        return timeout_s
 
     def release(self, names: Sequence[str]) -> None:
         """Pass each mutex to its next waiter, or free it."""
@@ -77,20 +81,21 @@ class LocalMutexes:
                 else:
                     del self._waiters[name]
 
-    async def _acquire_one(self, name: str, deadline_s: float | None) -> None:
+    async def _acquire_one(self, name: str, timeout_s: float) -> float:
         with self._guard:
             if self.try_acquire((name,)):
-                return
+                return timeout_s
             waiters = self._waiters[name] = self._waiters[name] or OrderedDict()
             waiters[turn := _Turn()] = None
         try:
-            async with asyncio.timeout_at(deadline_s):
+            async with ResponseTimeout(timeout_s) as timeout:
                 await turn.future
         except BaseException as error:
             with self._guard:
                 waiters.pop(turn, None)
             if turn.is_granted and isinstance(error, TimeoutError):
-                return  # The event loop was blocked, so the timer and the grant are due together.
+                return 0.0  # The grant arrived together with the timeout.
             if turn.is_granted:
                 self.release((name,))
             raise
+        return min(timeout_s, max(0.0, timeout.deadline_s - asyncio.get_running_loop().time()))

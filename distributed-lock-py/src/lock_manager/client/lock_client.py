@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import AsyncGenerator, Hashable
 from types import TracebackType
@@ -36,8 +37,8 @@ class LockClient(BaseClient[Lock], AsyncOnly):
         # Closed, but it may still have requests in flight.
         self._previous_session: Session | None = None
         # Reads involve no lease, so they need no session.
-        cluster = Cluster(self._settings, AsyncioTransport(ClientThread.now))
-        self._reads = LockProtocol(cluster, self._timeout_s)
+        self._read_transport = AsyncioTransport(ClientThread.now)
+        self._reads = LockProtocol(Cluster(self._settings, self._read_transport), self._timeout_s)
 
     async def __aenter__(self) -> Self:
         forking.check()
@@ -73,8 +74,10 @@ class LockClient(BaseClient[Lock], AsyncOnly):
             if session is not None:
                 self._previous_session, self._session = session, None
         if session is not None:
-            await session.close()
-            await self._reads.cluster.close()
+            try:
+                await session.close()
+            finally:
+                await self._reads.cluster.close()
 
     async def holders(self, name: str) -> list[Holder]:
         """Read the holders of a lock. The result reflects every grant and release before the call.
@@ -138,6 +141,7 @@ class LockClient(BaseClient[Lock], AsyncOnly):
         if self._session is None:
             if self._previous_session is not None and self._previous_session.unsettled:
                 self._change_id()
+            self._read_transport.home_loop = asyncio.get_running_loop()
             self._session = Session(
                 ClientThread(), self._settings, client_id=self.client_id, timeout_s=self._timeout_s
             )

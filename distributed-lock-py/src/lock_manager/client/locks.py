@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable
 from contextlib import aclosing
 from types import FrameType, TracebackType
 from typing import Any, TypeVar, cast
@@ -60,11 +60,13 @@ class _TaskHold(Hold[Claim, LockHandle]):
         return self.release()
 
 
-class _Release:
+class _Release(Coroutine[Any, Any, None]):
     """The release of an ended hold. Awaiting it sends the request from the running event loop.
 
     If the caller drops this object instead, the background thread sends the request immediately.
     `lease` is None if the lock was lost, or if another hold keeps it.
+
+    This is a coroutine for `asyncio.create_task`. A native one would warn if it is never awaited.
     """
 
     def __init__(self, handle: LockHandle, claim: Claim, lease: Lease | None) -> None:
@@ -81,6 +83,17 @@ class _Release:
         yield from self.wait().__await__()
         if self._handle.lost:
             raise lease_lost(self._handle.names)
+
+    _steps = functools.cached_property(__await__)
+
+    def send(self, value: None) -> Any:
+        return self._steps.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._steps.throw(*error)
+
+    def close(self) -> None:
+        self._steps.close()
 
     def __del__(self) -> None:
         if self._lease is not None and not self._claim.is_released:
@@ -176,7 +189,7 @@ class Lock(LookupTarget, AsyncOnly):
         return hold.handle
 
     @records_lookup
-    def release(self) -> Awaitable[None]:
+    def release(self) -> _Release:
         """Start releasing the lock.
 
         Returns:

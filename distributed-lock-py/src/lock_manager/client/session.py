@@ -115,7 +115,9 @@ class Session:
         self._caller: CallerLoop | None = None  # Cached for the most recent caller.
         self._background = background
         transport = AsyncioTransport(background.now, home_loop=asyncio.get_running_loop())
-        self._protocol = LockProtocol(Cluster(settings, transport), timeout_s)
+        # Renewals need the list of members even if the caller blocks its loop after the grant.
+        discover = partial(background.call_soon, self._start_discovery)
+        self._protocol = LockProtocol(Cluster(settings, transport, discover), timeout_s)
         self._background_protocol = LockProtocol(
             Cluster(settings, AsyncioTransport(background.now)), timeout_s
         )
@@ -134,6 +136,10 @@ class Session:
         if caller is None or caller.loop is not loop:
             caller = self._caller = CallerLoop()
         return caller
+
+    def _start_discovery(self) -> None:
+        if not self._is_closed:
+            self._background_protocol.cluster.start_discovery()
 
     # Acquiring
 
@@ -190,7 +196,7 @@ class Session:
         Returns:
             The remaining part of the claim's wait.
         """
-        names, started_s = claim.spec.names, self._background.now()
+        names = claim.spec.names
         if wait_ms == 0:  # Let earlier releases finish, because their callers need not await them.
             is_unrelated = frozenset(names).isdisjoint
             ending = [each for each in list(self._ending) if not is_unrelated(each.spec.names)]
@@ -201,13 +207,15 @@ class Session:
             claim.compete_as(derive_client_id(self.client_id))
             claim.mutexes = LocalMutexes()
         try:
-            await claim.mutexes.acquire(names, None if wait_ms is None else wait_ms / 1000)
+            remaining_s = await claim.mutexes.acquire(
+                names, math.inf if wait_ms is None else wait_ms / 1000
+            )
         except TimeoutError:
             if not wait_ms:
                 raise LockHeld([]) from None
             raise LockTimeout(f"another task of this client holds {', '.join(names)}") from None
         # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
-        return wait_ms and max(1, wait_ms - int((self._background.now() - started_s) * 1000))
+        return wait_ms and max(1, round(remaining_s * 1000))
 
     async def _wait_for_releases(self, claims: Iterable[Claim], timeout_s: float) -> None:
         deadline_s = self._background.now() + timeout_s
@@ -295,9 +303,11 @@ class Session:
             self._closing.add_done_callback(lambda _: self._background.stop())
 
         self._background.call_soon(start_closing)
-        await closed
-        self._background.join()
-        await self._protocol.cluster.close()
+        try:
+            await closed
+            self._background.join()
+        finally:
+            await self._protocol.cluster.close()
 
     def detach_after_fork(self) -> None:
         """Mark all leases as lost, because a forked child holds none of its parent's locks."""
