@@ -217,8 +217,10 @@ def _render_rejection(rejection: Rejection) -> Response:
             return error_response(400, "Invalid field", **details)
         case NoSuchQueue(queue):
             return error_response(404, "No such queue", queue=queue)
-        case QueueFull(queue, max_length):
-            return error_response(429, "Queue is full", 1, queue=queue, max_length=max_length)
+        case QueueFull(queue, max_length, arrived):
+            return error_response(
+                429, "Queue is full", 1, queue=queue, max_length=max_length, arrived=arrived
+            )
         case NoSuchTopic(topic):
             return error_response(404, "No such topic", topic=topic)
         case TooManySubscriptions(limit):

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from message_queue.client._deadlines import Deadline
 from message_queue.client.items import Reply
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
@@ -27,7 +28,7 @@ class Call(msgspec.Struct, eq=False):
     item: dict[str, Any]
     repeatable: bool
     timeout_s: float
-    deadline_s: float
+    deadline: Deadline
     future: asyncio.Future[Reply]
     in_doubt: bool = False
     """Whether an earlier attempt may have taken effect."""

@@ -12,7 +12,8 @@ behind it.
 
 The clients of a full queue compete for its free slots, and each wins in proportion to how often it
 retries. The pause is therefore short even after many rejections, and shortest for a call that is
-close to its deadline.
+close to its deadline. If the rejections show that the queue accepts no messages at all, there is
+nothing to compete for, and the pauses are longer.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from copy import copy
 from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 from message_queue.client._batches import MAX_MESSAGES, Call, combine, split_reply
+from message_queue.client._deadlines import Deadline
 from message_queue.client.connection import NO_ROOM_STATUSES, StreamConnection
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.items import Reply, StaleItem
@@ -40,6 +41,8 @@ FIRST_PAUSE_S: Final = 0.002
 A long first pause would limit a queue with fast consumers to `max_length` messages in each pause.
 """
 MAX_PAUSE_S: Final = 0.25
+MAX_STANDSTILL_PAUSE_S: Final = 1.0
+"""The longest pause while the queue has accepted no message since the first rejection."""
 LAST_TRIES: Final = 40
 """Near a deadline, pauses shrink to leave time for this many attempts, down to `LAST_PAUSE_S`."""
 LAST_PAUSE_S: Final = 0.02
@@ -60,6 +63,8 @@ class _Line:
         self.pause_s = FIRST_PAUSE_S
         self.obstacle: Reply | QueueError | None = None
         """The failure of the last attempt, if any later call would have failed in the same way."""
+        self.first_arrived: int | None = None
+        """The queue's count of arrivals in the first rejection that had one."""
 
 
 class Producer:
@@ -76,14 +81,14 @@ class Producer:
     ) -> Reply:
         """Send an item after the earlier ones for its target. See `StreamConnection.request`."""
         deadline_s = self._loop.time() + (timeout_s or SINGLE_ROUND_TIMEOUT_S)
-        call = Call(item, repeatable, timeout_s, deadline_s, self._loop.create_future())
+        deadline = Deadline(self._connection.ticker, deadline_s)
+        call = Call(item, repeatable, timeout_s, deadline, self._loop.create_future())
         key = item["op"], name
         if (line := self._lines.get(key)) is not None:
             line.calls.append(call)
             if timeout_s != line.timeout_s:  # The deadlines in the line are no longer in order.
                 line.timeout_s = None
-                timer = self._loop.call_at(deadline_s + LAST_TRY_S, _time_out, call)
-                call.future.add_done_callback(lambda _: timer.cancel())
+                self._enforce_deadline(call)
             return await call.future
         line = self._lines[key] = _Line(partition, key, timeout_s)
         line.calls.append(call)
@@ -103,6 +108,14 @@ class Producer:
         """Wait until the remaining calls have failed, after the connection was closed."""
         if self._workers:
             await asyncio.wait(self._workers)
+
+    def _enforce_deadline(self, call: Call, checked_s: float = -math.inf) -> None:
+        """End a call at its deadline, even if it is not the first in its line."""
+        if (due_s := call.deadline.at_s + LAST_TRY_S) <= checked_s:
+            _time_out(call)
+            return
+        timer = self._loop.call_at(due_s, self._enforce_deadline, call, due_s)
+        call.future.add_done_callback(lambda _: timer.cancel())
 
     def _continue(self, line: _Line) -> None:
         if not self._drop_finished(line):
@@ -155,10 +168,10 @@ class Producer:
         while calls:
             call = calls[0]
             if not call.future.done():
-                is_over = self._connection.closed or call.deadline_s <= self._loop.time()
+                is_over = self._connection.closed or call.deadline.at_s <= self._loop.time()
                 if not is_over:
                     return True
-                if line.obstacle is None and self._loop.time() < call.deadline_s + LAST_TRY_S:
+                if line.obstacle is None and self._loop.time() < call.deadline.at_s + LAST_TRY_S:
                     return True
                 _finish(call, line.obstacle or Unavailable("timed out behind earlier messages"))
             calls.popleft()
@@ -179,7 +192,7 @@ class Producer:
                 item,
                 repeatable=first.repeatable,
                 timeout_s=first.timeout_s,
-                deadline_s=first.deadline_s if first.timeout_s else None,
+                deadline=first.deadline if first.timeout_s else None,
                 waits_for_room=False,
                 is_stale=lambda: any(call.future.done() for call in batch),
                 top_up=top_up,
@@ -191,7 +204,7 @@ class Producer:
         except QueueError as error:
             is_unknown = isinstance(error, OutcomeUnknown)
             line.obstacle = Unavailable(f"an earlier message got {error}") if is_unknown else error
-            is_timeout = first.timeout_s and self._loop.time() >= first.deadline_s
+            is_timeout = first.timeout_s and self._loop.time() >= first.deadline.at_s
             for call in batch:
                 call.in_doubt |= is_unknown
                 if call is first or not is_timeout or (is_unknown and not call.repeatable):
@@ -234,13 +247,19 @@ class Producer:
     async def _pause(self, line: _Line, call: Call, rejection: Reply) -> None:
         """Wait before a call is tried again, and end the call if its time is up by then."""
         now_s = self._loop.time()
-        pause_s = min(line.pause_s, max((call.deadline_s - now_s) / LAST_TRIES, LAST_PAUSE_S))
+        remaining_s = call.deadline.at_s - now_s
+        arrived = rejection.body.get("arrived")  # Nodes of 0.6.0 do not send it.
+        if line.first_arrived is None:
+            line.first_arrived = arrived
+        if arrived is not None and arrived == line.first_arrived:
+            max_pause_s, tries = MAX_STANDSTILL_PAUSE_S, 2
+        else:
+            max_pause_s, tries = MAX_PAUSE_S, LAST_TRIES
+        pause_s = min(line.pause_s, max_pause_s, max(remaining_s / tries, LAST_PAUSE_S))
         retry_s = now_s + pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter
-        line.pause_s = min(2 * line.pause_s, MAX_PAUSE_S)
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(min(retry_s, call.deadline_s)):
-                await self._connection.closing.wait()
-        if retry_s >= call.deadline_s or self._connection.closed:
+        line.pause_s = min(2 * line.pause_s, max_pause_s)
+        await self._connection.pause(min(retry_s - now_s, remaining_s))
+        if retry_s >= call.deadline.at_s or self._connection.closed:
             _finish(call, rejection)
 
 

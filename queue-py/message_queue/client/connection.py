@@ -29,6 +29,7 @@ from typing import Any, Protocol, cast
 
 from websockets.frames import CloseCode
 
+from message_queue.client._deadlines import TICK_S, Deadline, Ticker
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.flushing import FlushScheduler
@@ -41,12 +42,10 @@ from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.settings import Settings
 from message_queue.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.formats.json_codec import encode
-from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
+from message_queue.vendor.nodekit.system.tasks import set_result_if_pending, wait_for_event
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.1
-"""How often deadlines and the health of the links are checked while the connection is in use."""
 MIN_RETRY_DELAY_S = 0.02
 MAX_RETRY_DELAY_S = 0.25
 AVOID_S = 2.0
@@ -129,8 +128,8 @@ class StreamConnection:
         """An ordered set of the routes that wait for responses on their link."""
         self._cid = 0
         self._next_deadline_s = math.inf
-        self._ticker: asyncio.TimerHandle | None = None
-        self._last_tick_s = 0.0
+        self.ticker = Ticker(self._tick)
+        self._paused_requests = 0
         self._outage_s = 0.0
         """For how long subscriptions have been without a responsive link."""
 
@@ -157,14 +156,15 @@ class StreamConnection:
     async def close(self) -> None:
         """Close all links. Pending requests end as if they had timed out."""
         self.closed = True
-        if self._ticker is not None:
-            self._ticker.cancel()
+        self.ticker.cancel()
         self._expire_requests(math.inf)
         self.closing.set()
         for link in self._links:
             link.close()
-        await self._dialer.close()
-        await self.group.close()
+        try:
+            await self._dialer.close()
+        finally:
+            await self.group.close()
         await asyncio.sleep(0)  # Let the transports finish closing.
 
     def disconnect_threadsafe(self) -> None:
@@ -188,7 +188,7 @@ class StreamConnection:
         *,
         repeatable: bool,
         timeout_s: float,
-        deadline_s: float | None = None,
+        deadline: Deadline | None = None,
         waits_for_room: bool = True,
         is_stale: Callable[[], bool] | None = None,
         top_up: Callable[[], dict[str, Any] | None] | None = None,
@@ -196,7 +196,7 @@ class StreamConnection:
         """Send an item toward a partition's owner, and return its response, which may be an error.
 
         Temporary errors (429, 503 and 507) are retried until the timeout expires. If an attempt may
-        have taken effect, the item is sent again only if it is `repeatable`. `deadline_s` is the
+        have taken effect, the item is sent again only if it is `repeatable`. `deadline` is the
         end of a timeout that has begun earlier. Without `waits_for_room`, a definite 429 or 507 is
         returned immediately. `top_up` may extend `item` in place (see `PendingRequest`).
 
@@ -208,9 +208,10 @@ class StreamConnection:
         """
         route = self._routes.get(partition) or self._add_route(partition)
         now_s = self._loop.time()
-        deadline_s = now_s + timeout_s if deadline_s is None else deadline_s
+        response_deadline = deadline = deadline or Deadline(self.ticker, now_s + timeout_s)
         # A timeout of 0 allows no retries, but the first attempt still needs time.
-        response_deadline_s = deadline_s if deadline_s > now_s else now_s + SINGLE_ROUND_TIMEOUT_S
+        if deadline.at_s <= now_s:
+            response_deadline = Deadline(self.ticker, now_s + SINGLE_ROUND_TIMEOUT_S)
         # This becomes true once an attempt may have taken effect: it was sent and got no response,
         # or its error was not definite. A later rejection then no longer proves a failure.
         in_doubt = False
@@ -224,7 +225,7 @@ class StreamConnection:
                 encode(item),
                 partition,
                 repeatable,
-                response_deadline_s,
+                response_deadline,
                 future,
                 is_stale,
                 None if last_reply else top_up,
@@ -247,23 +248,32 @@ class StreamConnection:
                 return reply
             in_doubt |= not reply.definite
             last_reply = reply
-            remaining_s = deadline_s - self._loop.time()
+            remaining_s = deadline.at_s - self._loop.time()
             if remaining_s <= 0 or (in_doubt and not repeatable):
                 break
             if reply.status == 503:
                 # Another node may serve the request immediately, so `retry_after_s` does not apply.
                 self._avoid(route, route.link)
             jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter
-            await asyncio.sleep(min(pause_s * jitter, remaining_s))
-            if self._loop.time() >= deadline_s or (is_stale and is_stale()):
+            await self.pause(min(pause_s * jitter, remaining_s))
+            if self._loop.time() >= deadline.at_s or (is_stale and is_stale()):
                 break
             pause_s = min(2 * pause_s, MAX_RETRY_DELAY_S)
-        has_time = not self.closed and self._loop.time() < response_deadline_s
+        has_time = not self.closed and self._loop.time() < response_deadline.at_s
         if is_stale and has_time and (repeatable or not in_doubt) and is_stale():
             raise StaleItem(in_doubt)
         if last_reply is not None and not in_doubt:
             return last_reply
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
+
+    async def pause(self, pause_s: float) -> None:
+        """Wait before a retry, or until the connection closes. Keep measuring stalls meanwhile."""
+        self._paused_requests += 1
+        self.ticker.start()
+        try:
+            await wait_for_event(self.closing, pause_s)
+        finally:
+            self._paused_requests -= 1
 
     def send_item(self, item: bytes) -> None:
         """Send an item to any node without waiting or retrying. Do nothing if there is no link."""
@@ -287,8 +297,7 @@ class StreamConnection:
         return OutcomeUnknown(f"no definite response to {op} {when}{cause}")
 
     def _submit(self, route: _Route, request: PendingRequest) -> None:
-        if request.deadline_s < self._next_deadline_s:
-            self._next_deadline_s = request.deadline_s
+        self._next_deadline_s = min(self._next_deadline_s, request.deadline.at_s)
         link = route.open_link
         if link is not None and len(link.pending) < MAX_IN_FLIGHT:
             link.send_request(request)
@@ -296,8 +305,7 @@ class StreamConnection:
             route.waiting.append(request)
             if len(route.waiting) == 1:
                 self._update(route)
-        if self._ticker is None:
-            self._start_ticking()
+        self.ticker.start()
 
     def _all_requests(self) -> list[PendingRequest]:
         requests = [request for link in self._links for request in link.pending.values()]
@@ -309,10 +317,10 @@ class StreamConnection:
         for request in self._all_requests():
             if request.future.done():
                 continue
-            if request.deadline_s <= now_s:
+            if request.deadline.at_s <= now_s:
                 request.future.set_result(None)
             else:
-                self._next_deadline_s = min(self._next_deadline_s, request.deadline_s)
+                self._next_deadline_s = min(self._next_deadline_s, request.deadline.at_s)
         for route in self._routes.values():
             route.waiting = deque([item for item in route.waiting if not item.future.done()])
 
@@ -323,8 +331,7 @@ class StreamConnection:
         route = self._routes.get(subscription.partition) or self._add_route(subscription.partition)
         route.subscriptions.append(subscription)
         self._update(route)
-        if self._ticker is None:
-            self._start_ticking()
+        self.ticker.start()
 
     def remove_subscription(self, subscription: RoutedSubscription) -> None:
         """Stop routing a subscription that has ended."""
@@ -507,19 +514,14 @@ class StreamConnection:
 
     # --- Timers -----------------------------------------------------------------------------------
 
-    def _start_ticking(self) -> None:
-        self._last_tick_s = self._loop.time()
-        self._ticker = self._loop.call_later(TICK_S, self._tick)
-
-    def _tick(self) -> None:
+    def _tick(self, elapsed_s: float) -> None:
         """Check the links and the deadlines, for as long as anything is expected from a node."""
-        self._ticker = None
         if self.closed:
             return
         if self._generation == forking.generation():
             now_s = self._loop.time()
             # A blocked event loop must not make a node appear silent.
-            elapsed_s = min(now_s - self._last_tick_s, 1.5 * TICK_S)
+            elapsed_s = min(elapsed_s, 1.5 * TICK_S)
             for link in list(self._links):
                 link.tick(elapsed_s)
                 if link.silent_s >= GIVE_UP_SILENCE_S and self.connected and not link.is_lost:
@@ -529,10 +531,12 @@ class StreamConnection:
                 self._expire_requests(now_s)
             self._update_all()
             self._report_outage(elapsed_s)
-        if any(link.is_in_use for link in self._links) or any(
-            route.waiting or route.subscriptions for route in self._routes.values()
+        if (
+            self._paused_requests
+            or any(link.is_in_use for link in self._links)
+            or any(route.waiting or route.subscriptions for route in self._routes.values())
         ):
-            self._start_ticking()
+            self.ticker.start()
 
     def _report_outage(self, elapsed_s: float) -> None:
         """Log one warning per outage, because a consumer waits without raising an error."""

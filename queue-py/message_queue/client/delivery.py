@@ -183,7 +183,7 @@ class Delivery:
 
     @property
     def retry_delay_ms(self) -> int:
-        """How long the next delivery is delayed if this attempt fails."""
+        """The delay of the next delivery if this attempt fails."""
         return backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
 
     @property

@@ -35,6 +35,7 @@ from message_queue.vendor.nodekit.client.failover.tokens import TokenChange
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Health, Node
+from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +211,7 @@ class Dialer:
         link = Link(endpoint.node, self._listener)
         try:
             # Allow for the round trips of TCP, TLS and the WebSocket handshake on a slow network.
-            async with asyncio.timeout(CONNECT_TIMEOUT_S + endpoint.node.late_s):
+            async with ResponseTimeout(CONNECT_TIMEOUT_S + endpoint.node.late_s):
                 await link.open()
         except (OSError, HandshakeRejected) as error:
             if _may_require_tls(endpoint.node, error) and endpoint.node.requires_tls is None:

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from message_queue.client._deadlines import Deadline
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 
@@ -64,7 +65,7 @@ class PendingRequest(msgspec.Struct, eq=False):
     item: bytes
     partition: int
     repeatable: bool
-    deadline_s: float
+    deadline: Deadline
     future: asyncio.Future[Reply | None]
     is_stale: Callable[[], bool] | None = None
     """Returns whether the item must no longer be sent."""

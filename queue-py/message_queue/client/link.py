@@ -27,6 +27,7 @@ from websockets.protocol import State
 from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
+from message_queue.client._deadlines import TICK_S
 from message_queue.client.flushing import FlushScheduler
 from message_queue.client.items import (
     PendingRequest,
@@ -441,10 +442,11 @@ class Link(asyncio.BufferedProtocol):
             self._listener.on_change(self)
 
     def _on_sign_of_life(self) -> None:
-        self._quiet_s = 0.0
+        quiet_s, self._quiet_s = self._quiet_s, 0.0
         if self._ping_sent_s is not None:
             now_s = self._loop.time()
-            self.node.record_response(now_s, now_s - self._ping_sent_s)
+            # Unlike the clock, the ticks exclude the time for which the event loop was blocked.
+            self.node.record_response(now_s, min(now_s - self._ping_sent_s, quiet_s + TICK_S))
             self._ping_sent_s = None
             if self.is_late:
                 self.is_late = False

@@ -34,8 +34,8 @@ class Message(AsyncOnly):
     If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
     message returns to the queue without counting as a failed attempt. A `sys.exit` in the job
     itself does count, and so does one in a handler of SIGALRM or SIGABRT, which enforce time
-    limits. If another task calls `sys.exit`, asyncio cancels the block, even if the job has started
-    that task.
+    limits. If another task calls `sys.exit`, asyncio cancels the block, which does not count. To
+    make such an exit count, start the job's tasks in a `TaskGroup` instead of with `gather`.
     """
 
     def __init__(self, delivery: Delivery) -> None:

@@ -19,6 +19,7 @@ from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer, LeaseKeeper
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client.runtime import forking
+from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from message_queue.vendor.nodekit.client.settings import Settings
 
 log = logging.getLogger("message_queue.client")
@@ -151,7 +152,9 @@ class Session:
             for subscription in list(self._subscriptions):
                 subscription.close()
             if self._tasks and self.connection.connected:
-                await asyncio.wait(self._tasks, timeout=UNSUBSCRIBE_TIMEOUT_S)
+                with suppress(TimeoutError):
+                    async with ResponseTimeout(UNSUBSCRIBE_TIMEOUT_S):
+                        await asyncio.wait(self._tasks)
             await self.wait_until_idle(CLOSE_TIMEOUT_S)
             for delivery in self.held.values():
                 log.warning(
@@ -160,9 +163,11 @@ class Session:
                 )
                 delivery.lost = True
         finally:
-            if self._has_subscribed:
-                await self.lease_keeper.stop()
-            await self.connection.close()
+            try:
+                if self._has_subscribed:
+                    await self.lease_keeper.stop()
+            finally:  # The end of `asyncio.run` cancels even a shielded task.
+                await self.connection.close()
             await self._producer.wait_closed()
             if self._tasks:
                 await asyncio.wait(self._tasks)  # Their requests have ended with the connection.

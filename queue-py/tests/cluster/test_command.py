@@ -159,7 +159,8 @@ async def test_worker_runs_a_message_whose_headers_exceed_a_variable(cluster: Cl
 
 
 async def test_worker_continues_after_a_message_cannot_be_settled(cluster: Cluster) -> None:
-    await run(cluster, "send", "purged", "fail")
+    await run(cluster, "send", "overtaken", "fail")
+    [message] = await rows(cluster, "peek", "overtaken")
     script = (
         "import os, sys, time; body = input(); print(body, flush=True)\n"
         "while not os.path.exists(sys.argv[1]): time.sleep(0.01)\n"
@@ -167,11 +168,13 @@ async def test_worker_continues_after_a_message_cannot_be_settled(cluster: Clust
     )
     gate = cluster.root / "gate"
     job = (sys.executable, "-c", script, str(gate))
-    worker = await spawn(cluster, "work", "purged", "--idle=0.1", "--", *job)
+    worker = await spawn(cluster, "work", "overtaken", "--idle=0.1", "--", *job)
     assert worker.stdout is not None
     await worker.stdout.readline()
-    await rows(cluster, "purge", "purged")  # The nack now fails.
-    await run(cluster, "send", "purged", "next")
+    async with cluster.client(0) as other_consumer:  # This makes the worker's nack fail.
+        await other_consumer.post("/nack", {"message_id": message["id"]})
+        await get(other_consumer, "/consume?queue=overtaken&visibility_ms=600000")
+    await run(cluster, "send", "overtaken", "next")
     gate.touch()
     output, errors = await worker.communicate()
     assert (worker.returncode, output.split()) == (0, [b"next"])

@@ -31,12 +31,24 @@ def test_waiting_calls_share_their_retries_and_resume_together(tmp_path: Path) -
                 Link, "send_request", autospec=True, side_effect=Link.send_request
             ) as send:
                 await asyncio.sleep(5)
-            assert 20 <= send.call_count <= 40  # The pauses last 0.125 to 0.25 s.
+            assert 5 <= send.call_count <= 10  # The pauses last 0.5 to 1 s.
             for call in calls[100:]:
                 call.cancel()
             await world.request("PUT", "/queues/full", {"max_length": None})
             await asyncio.wait_for(asyncio.gather(*calls[:100]), 1.5)
         assert list(await world.attempts("full")) == list(range(101))
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_call_retries_rarely_while_the_queue_accepts_nothing(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        await fill(world)
+        spy = patch.object(Link, "send_request", autospec=True, side_effect=Link.send_request)
+        async with world.client() as client:
+            with spy as send, pytest.raises(Refused, match="429"):
+                await client.produce("full", 1)
+        assert send.call_count <= 65
 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))
 

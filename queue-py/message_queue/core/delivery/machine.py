@@ -262,7 +262,8 @@ class PartitionMachine:
                 len(op.messages) > free_slots
                 and count_new(op, self.dedupe_window, now_ms) > free_slots
             ):
-                return QueueFull(queue, limit)
+                state = self.queues.table.by_name.get(queue)
+                return QueueFull(queue, limit, 0 if state is None else state.arrived)
         produce_batch = self._batched[-1] if self._batched else None
         if (
             type(produce_batch) is not ProduceBatch

@@ -145,6 +145,8 @@ class QueueFull(Struct, frozen=True):
 
     queue: str
     max_length: int
+    arrived: int = 0
+    """The queue's count of arrivals, which shows a waiting producer whether others succeed."""
 
 
 class NoSuchTopic(Struct, frozen=True):
