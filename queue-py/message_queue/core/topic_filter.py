@@ -141,6 +141,32 @@ class Filter:
         self._is_for_body = is_for_body
         self.base_steps = _VISIT_STEPS + policy.condition_count
         """The cost of a match apart from what it yields, which grows with the message."""
+        conditions = policy.conditions
+        self._is_simple = bool(conditions) and not (
+            policy.nested
+            or policy.alternatives
+            or any(condition.is_costly for condition in conditions.values())
+            or (is_for_body and any("." in name for name in conditions))
+        )
+        self.direct_steps = sum(condition.steps for condition in conditions.values()) + 1
+        """The cost of `match_directly`."""
+
+    def match_directly(self, message: Candidate) -> bool | None:
+        """Match cheap conditions on single values. Return None if the match needs `start`.
+
+        For such a filter, the generators of `start` would cost more than the tests.
+        """
+        if not self._is_simple:
+            return None
+        if (fields := message.body if self._is_for_body else message.headers) is None:
+            return False
+        for name, condition in self._policy.conditions.items():
+            value = fields.get(name, MISSING)
+            if type(value) is list or type(value) is dict:
+                return None
+            if not condition.test(value):
+                return False
+        return True
 
     def start(self, message: Candidate) -> Steps[bool]:
         """Return a match that the caller can run in several parts."""

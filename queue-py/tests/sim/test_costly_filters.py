@@ -179,3 +179,17 @@ def test_line_is_limited_in_time_and_size(tmp_path: Path, monkeypatch: pytest.Mo
         assert await numbers(cluster, "costly") == [3]
 
     run_script(tmp_path, script, nodes=1)
+
+
+@pytest.mark.usefixtures("slow_matching")
+def test_warning_blames_none_of_several_equal_filters(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for queue in "abc":
+            await cluster.call(Subscribe("t", queue, COSTLY))
+        await cluster.call(publish(1, 1_500))
+        assert "3 filters together" in caplog.text
+        assert "the filter of" not in caplog.text
+
+    run_script(tmp_path, script, nodes=1)

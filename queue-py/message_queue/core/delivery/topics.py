@@ -331,7 +331,13 @@ class PartitionTopics:
                 candidate = Candidate(publication.attributes or message.headers, message.body)
                 yield candidate.size_bytes // CHARS_PER_STEP  # The cost of decoding it.
                 for message_filter, subscriber in undecided.items():
-                    if (yield from subscriber.match(message_filter, candidate)):
+                    if subscriber.filter is not message_filter:  # It has changed during a pause.
+                        continue
+                    subscriber.match_steps += message_filter.direct_steps
+                    yield message_filter.direct_steps
+                    if (is_match := message_filter.match_directly(candidate)) is None:
+                        is_match = yield from subscriber.match(message_filter, candidate)
+                    if is_match:
                         matches[message_filter].add(position)
         return matches
 

@@ -24,7 +24,9 @@ def run_match(document: object, headers: object, body: object) -> tuple[bool, li
         while True:
             costs.append(next(match))
     except StopIteration as end:
-        return end.value, costs
+        is_match = end.value
+    assert parse_filter(document).match_directly(message) in (None, is_match)
+    return is_match, costs
 
 
 def matches(document: object, headers: object = None, body: object = None) -> bool:
