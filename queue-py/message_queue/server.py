@@ -151,6 +151,12 @@ async def start_node(
             if assignment is None:  # A signal has ended one of the two waits.
                 await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
                 return 0
+            if flags := bootstrap.corrected_flags(config, assignment.ring, assignment.position):
+                log.warning(
+                    "the stored ring overrides this node's flags, with which the node could not "
+                    "be repaired after the loss of its disk. Start it with %s",
+                    flags,
+                )
             config = replace(config, position=assignment.position)
 
             # 4. Lock the directory, open the log, and build the node.

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -156,6 +158,35 @@ async def test_join_and_leave_lose_and_duplicate_nothing(
             return {node["addr"] for node in (await get_ring(moved, 3))["nodes"]} == addresses
 
         await until(addresses_are_current, "the nodes know the new addresses")
+
+
+@pytest.mark.parametrize("index", [0, 3], ids=["founder", "joined"])
+async def test_remedy_for_an_extended_peer_list_works_as_printed(
+    tmp_path: Path, index: int
+) -> None:
+    async with bootstrapped(tmp_path, starting=range(4)) as cluster:
+        await wait_for_members(cluster, index, 3, {0, 1, 2, 3})
+        node, view = cluster.nodes[index], cluster.views[index]
+        command = [arg for arg in node.argv if not arg.startswith(("--peers", "--join"))]
+        assert "overrides this node's flags" not in node.output()
+        await node.terminate()
+        node.argv = [*command, f"--peers={','.join(view.real_addresses())}"]
+        node.start()
+        await node.wait_log("overrides this node's flags")
+        await cluster.ready(index)
+
+        await node.terminate()
+        shutil.rmtree(view.data_dir)
+        node.start()
+        await node.wait_log("first started with other flags")
+        remedy = re.search(r"start it with((?: --\w+=\S*\d)+)", node.output())
+        assert remedy is not None
+
+        await node.terminate()
+        shutil.rmtree(view.data_dir)
+        node.argv = [*command, *remedy[1].split()]
+        node.start()
+        await cluster.ready(index)
 
 
 async def wait_until_departed(cluster: Cluster, index: int) -> None:

@@ -66,8 +66,11 @@ def test_member_with_changed_flags_is_refused_with_or_without_its_data(
         machine.node_id, machine.peers = node_id, join_addresses(cluster, *peers)
         assert advice in await start_in_vain(cluster, machine)
         machine.erase()
-        await start_in_vain(cluster, machine)
-        assert machine.node.lifecycle.reason is Obstacle.REJECTED
+        remedy = await start_in_vain(cluster, machine)
+        if len(peers) in (2, 4):
+            assert f"--peers={join_addresses(cluster, 0, 1, 2)} " in remedy
+        else:
+            assert machine.node.lifecycle.reason is Obstacle.REJECTED
         machine.erase()
         machine.node_id = machine.peers = ""
         machine.start()

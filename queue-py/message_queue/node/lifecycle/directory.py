@@ -38,11 +38,15 @@ class Obstacle(Enum):
     )
     PEERS_MISSING = "A repair needs the nodes at {peers} to run with intact data. " + _RESTORE
     ONLY_COPY = "No other node has a copy. " + _RESTORE
-    # The new directory has already stored the wrong flags, so the next two remedies delete it.
+    # The new directory has already stored the wrong flags, so the next three remedies delete it.
     NOT_A_MEMBER = (
         "The running cluster does not list {config.node_id}, and its stored member list applies "
         "instead of --peers. To add this node, stop it, delete {config.data_dir}, and start it "
         "with --join={peers} instead of --peers"
+    )
+    OTHER_FLAGS = (
+        "The cluster was first started with other flags. Stop this node, delete {config.data_dir}, "
+        "and start it with {peers}"
     )
     REJECTED = (
         "The node at {peers}. Stop this node, delete {config.data_dir}, and start it with the "

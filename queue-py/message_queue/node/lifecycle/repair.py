@@ -34,6 +34,7 @@ from message_queue.node.lifecycle.directory import (
     format_accept_command,
     read_holdings,
 )
+from message_queue.node.ring.bootstrap import corrected_flags
 from message_queue.node.ring.membership import ClusterMembership, MemberNode
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
@@ -153,12 +154,15 @@ class OpenDirectory(NodeDirectory, OpenDirectoryFacts):
         is_admitted = any(config.node_id in report.processes for report in members)
         if not (self._is_empty and members and rejection) or is_admitted:
             return None
-        addresses = {
-            member.addr
-            for _, peer in read_holdings(members)
-            if peer.ring
-            for member in nodes(peer.ring).values()
-        }
+        rings = [peer.ring for _, peer in read_holdings(members) if peer.ring]
+        addresses = set()
+        for ring in sorted(rings, key=lambda ring: -ring.version):
+            for position, member in nodes(ring).items():
+                addresses.add(member.addr)
+                is_own = member.id == config.node_id or member.addr == str(config.public_addr)
+                if is_own and (flags := corrected_flags(config, ring, position)):
+                    self._blocking_peers = flags
+                    return Obstacle.OTHER_FLAGS
         is_named = any(config.node_id in report.members for report in members)
         if is_named or str(config.public_addr) in addresses:
             self._blocking_peers = rejection

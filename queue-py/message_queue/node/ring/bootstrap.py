@@ -27,7 +27,7 @@ import msgspec
 from message_queue.config import Config
 from message_queue.core.messages import MAX_MEMBERS, Membership, Position
 from message_queue.core.operations import Response
-from message_queue.core.placement.membership import has_departed, initial_ring
+from message_queue.core.placement.membership import has_departed, initial_ring, nodes
 from message_queue.core.replication import is_valid_ring
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
@@ -112,8 +112,9 @@ def initial_assignment(config: Config) -> RingAssignment | None:
         return None
     if stored and (stored.position, stored.cluster) != (config.position, fingerprint(config)):
         raise DirectoryError(
-            f"{config.data_dir} {_describe_changed_flags(config, stored)}. If this node has never "
-            "been ready, start it with an empty directory instead"
+            f"The flags have changed. If this node has never been ready with {config.data_dir}, "
+            "delete that directory and start the node again. Otherwise, note that the directory "
+            f"{_describe_changed_flags(config, stored)}"
         )
     ring = initial_ring(
         tuple(str(peer) for peer in config.peers),
@@ -147,6 +148,23 @@ def _describe_changed_flags(config: Config, stored: Identity) -> str:
         f"belongs to node {stored.position + 1} of {size}, but --peers makes it node "
         f"{config.position + 1} of {len(config.peers)}. The stored member list applies, so start "
         f"this node with its original list, which has the form --peers={','.join(peers)}"
+    )
+
+
+def corrected_flags(config: Config, ring: Membership, position: int) -> str | None:
+    """Return the flags that a member needs with an empty directory, or None if it has them."""
+    founders = ring.founders
+    settings = (len(config.peers), min(config.replication_factor, founders), config.virtual_nodes)
+    if config.join or settings == (founders, min(ring.copies, founders), ring.virtual_nodes):
+        return None
+    addresses = {node: member.addr for node, member in nodes(ring).items()}
+    if position >= founders:
+        others = ",".join(address for node, address in addresses.items() if node != position)
+        return f"--join={others or 'HOST:PORT'} instead of --peers"
+    addresses[position] = str(config.public_addr)
+    peers = ",".join(addresses.get(node, "FORMER_MEMBER:PORT") for node in range(founders))
+    return (
+        f"--peers={peers} --replication_factor={ring.copies} --virtual_nodes={ring.virtual_nodes}"
     )
 
 
