@@ -39,10 +39,11 @@ class PeerTable:
         self.ids[position] = node_id
         self.addresses[position] = address
 
-    def update_silent(self, silent: frozenset[int]) -> bool:
+    def update_silent(self, silent: frozenset[int], connected: Set[int]) -> bool:
         """Replace the set of silent peers. Log the new ones, and return whether there are any."""
         newly_silent = silent - self.silent
-        for position in sorted(newly_silent):
+        # A closed link is normal during a restart. The transport warns if it stays closed.
+        for position in sorted(newly_silent & connected):
             log.warning(
                 "%s has stopped responding",
                 self.ids.get(position, position),
