@@ -4,6 +4,9 @@ The member belongs to the event loop that starts it (see `host_loop.py`). It cla
 configured addresses, which are called *slots* (see `address_slots.py`). If no slot is free, the
 member keeps trying in the background, and calls wait until it has one. A running member may also
 serve vacant slots through *stand-ins*.
+
+A member halts if its files are deleted. No supervisor notices that, because the process keeps
+running, so the member starts again by itself. It stays halted after any other fatal error.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node import NodeDriver
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, SlotInUseError
+from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
@@ -35,8 +39,15 @@ SINGLE_SLOT_TIMEOUT_S = 25.0  # gunicorn kills a worker that is not serving afte
 SLOT_TIMEOUT_S = 0.5  # uvicorn stops the old worker only after the new one has started.
 SLOT_WARNING_S = 6.0  # Log a warning after waiting this long for a slot.
 START_RETRY_S = 1.0
+# Peers whose files were deleted too must halt first. If they halted while this member was copying
+# their keys, all members would wait for the lost directories.
+RESTART_DELAY_S = 1.5
 JOIN_TIMEOUT_S = 3.0
 READY_TIMEOUT_S = 4.0  # How long a call waits for a slot. Matches the core's call timeout.
+_HALTED = (
+    "The data directory failed, or a safety check did: correct the cause that the log names, and "
+    "restart this process"
+)
 _HELD_LOCALLY = (
     "an earlier CacheNode in this process is still running there: reuse that node, or call its "
     "stop() first"
@@ -75,6 +86,8 @@ class EmbeddedMember:
         self._tasks = BackgroundTasks(_log_task_failure)
         self._ready = asyncio.Event()
         self.halted = False
+        # The task that closes a halted member. Canceling it would leave the port and files open.
+        self._recovery: asyncio.Task[None] | None = None
         self._not_running_reason = "it has not been started"
         self._was_started = False  # Use before the first start is a programming error.
 
@@ -102,9 +115,8 @@ class EmbeddedMember:
         self.host, self._was_started = HostLoop(), True
         has_several_slots = len(self._slots) > 1
         # Do not wait for slots that are held by other nodes in this process.
-        local_urls = {member.config.url for member in running_members}
-        check = SlotCheck(self._slots, local_urls, is_list=self._config_for is not None)
-        all_held_locally = local_urls.issuperset(self.slot_urls)
+        all_held_locally = _local_urls().issuperset(self.slot_urls)
+        check = self._create_check()
         if all_held_locally:
             timeout_s = 0.0
         else:
@@ -124,6 +136,9 @@ class EmbeddedMember:
             raise
         running_members.add(self)
 
+    def _create_check(self) -> SlotCheck:
+        return SlotCheck(self._slots, _local_urls(), is_list=self._config_for is not None)
+
     def _pin_paths(self) -> None:
         """Make relative paths absolute, because the program may change its working directory.
 
@@ -138,8 +153,9 @@ class EmbeddedMember:
         if config_for is not None:
             self._config_for = lambda address: config_for(address).resolve_paths(directory)
 
-    async def _claim_in_background(self, check: SlotCheck) -> None:
+    async def _claim_in_background(self, check: SlotCheck, delay_s: float = 0.0) -> None:
         """Wait for a slot and start serving. Try again after any error."""
+        await asyncio.sleep(delay_s)
         while True:
             try:
                 await self._serve(await self._wait_for_slot(check))
@@ -196,7 +212,7 @@ class EmbeddedMember:
         """
         forking.check()
         if self.halted:
-            raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
+            raise CacheUnavailable(Unavailable(True, _HALTED), self.config.url)
         if self.node is None and self._member is not None:  # It waits for a repair.
             raise CacheUnavailable(Unavailable(True, self._not_running_reason), self.config.url)
         if self.node is None:
@@ -208,6 +224,8 @@ class EmbeddedMember:
 
     async def wait_for_node(self) -> NodeDriver:
         """Return the node like `require_node`, but first wait for a slot if necessary."""
+        if self._recovery is not None and not self._recovery.done():
+            await asyncio.wait((self._recovery,), timeout=READY_TIMEOUT_S)
         if self.node is None and (self._tasks.running or self._member is not None):
             try:
                 async with asyncio.timeout(READY_TIMEOUT_S):
@@ -246,8 +264,21 @@ class EmbeddedMember:
     def _halt(self) -> None:
         """Stop serving after a fatal error, as if the process had crashed."""
         log.error("the cache node has stopped: its data directory or a safety check failed")
+        if not self.halted and self._member is not None:
+            self._recovery = asyncio.create_task(self._restart_if_files_are_lost(self._member))
         self.halted = True
         self._on_change()
+
+    async def _restart_if_files_are_lost(self, member: Member) -> None:
+        if not await _has_lost_files(member.resources):
+            return
+        log.warning("restarting the cache node, because its files were deleted")
+        try:
+            await self._close("it is restarting, because its files were deleted")
+        except Exception:  # The port and the files are closed nevertheless.
+            log.exception("the halted cache node did not stop cleanly")
+        self.halted = False
+        self._tasks.spawn(self._claim_in_background(self._create_check(), RESTART_DELAY_S))
 
     # --- Shutdown ---
 
@@ -260,10 +291,16 @@ class EmbeddedMember:
         if not host.is_current() and not host.has_ended():
             await host.call(self.stop)
             return
+        if self._recovery is not None and not host.has_ended():
+            await asyncio.wait((self._recovery,))
+        self._leave_host()
+        await self._close("it has been stopped", has_loop_ended=host.has_ended())
+
+    async def _close(self, reason: str, *, has_loop_ended: bool = False) -> None:
         member, stand_ins, tasks = self._member, self._stand_ins, self._tasks
-        resources = self._detach("it has been stopped")
+        resources = self._detach(reason)
         try:
-            if host.has_ended():
+            if has_loop_ended:
                 log.warning(
                     "the event loop ended before the cache node was stopped: other nodes will "
                     "wait for its leases"
@@ -279,20 +316,24 @@ class EmbeddedMember:
     def after_fork(self) -> None:
         """Detach from the node, which keeps running in the parent process."""
         # Their finalizers must not run here.
-        forking.abandon((self._member, self._stand_ins))
+        forking.abandon((self._member, self._stand_ins, self._recovery))
+        self._leave_host()
         self._detach("it runs in the process that this one was forked from")
+
+    def _leave_host(self) -> None:
+        self.host = self._recovery = None
+        running_members.discard(self)
 
     def _detach(self, reason: str) -> list[MemberResources]:
         """Stop serving from the node, and return the resources that must still be closed."""
         resources = [self._member.resources] if self._member is not None else []
         if self._stand_ins is not None:
             resources += self._stand_ins.resources
-        self._member = self.node = self.host = self._stand_ins = None
+        self._member = self.node = self._stand_ins = None
         self._tasks = BackgroundTasks(_log_task_failure)
         self._ready = asyncio.Event()
         self._not_running_reason = reason
         self._on_change()
-        running_members.discard(self)
         return resources
 
 
@@ -300,11 +341,24 @@ running_members: weakref.WeakSet[EmbeddedMember] = weakref.WeakSet()
 """The embedded members that are running in this process."""
 
 
+def _local_urls() -> set[str]:
+    return {member.config.url for member in running_members}
+
+
 @forking.after_fork
 def _notify_after_fork() -> None:
     for member in list(running_members):
         member.after_fork()
     running_members.clear()
+
+
+async def _has_lost_files(resources: MemberResources) -> bool:
+    try:
+        if resources.memory is not None:
+            await resources.memory.verify_files(resources.data_dir)
+    except OSError as e:
+        return isinstance(e, LostFileError)
+    return False
 
 
 async def _wait_until_joined(node: NodeDriver) -> None:
