@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from mesi_cache.api.service import Service
+from mesi_cache.api.service import KeyPage, Service
 from mesi_cache.core.records import Cas, Delete, Outcome, WriteId
 from mesi_cache.core.step import Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 
 RESPONSE_TIMEOUT_S = 4.8  # Every request gets a response within 5 s.
 CLEAR_STEP_S = 2.0  # A step of `clear` starts no further deletes after this time.
+CLEAR_RETRY_S = 0.1
 DELETE_CHUNK_SIZE = 250  # Small enough that other requests wait only a few milliseconds.
 
 
@@ -54,28 +55,52 @@ async def clear_step(service: Service, prefix: str, cursor: str) -> ClearProgres
     Raises:
         ListingUnsupportedError: The backing store cannot list its keys.
     """
-    loop = asyncio.get_running_loop()
-    stop_at_s = loop.time() + CLEAR_STEP_S
-    deleted, may_have_deleted = 0, False
+    step = _ClearStep(service, prefix, cursor)
+    reason = "The homes of the keys are not responding"
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-            while not isinstance(page := await service.list_keys(prefix, cursor), Unavailable):
-                count, keys, is_exact = await service.delete_uncached(page)
-                deleted += count
-                may_have_deleted = may_have_deleted or not is_exact
-                for start in range(0, len(keys), DELETE_CHUNK_SIZE):
-                    if start and loop.time() >= stop_at_s:
-                        return ClearProgress(deleted, cursor)  # The next step lists the rest.
-                    count, failure = await _delete(service, keys[start : start + DELETE_CHUNK_SIZE])
-                    deleted += count
-                    if failure is not None:
-                        return _after_failure(failure, deleted, cursor, may_have_deleted)
-                if page.next_cursor is None or loop.time() >= stop_at_s:
-                    return ClearProgress(deleted, page.next_cursor)
-                cursor = page.next_cursor
-            return _after_failure(page, deleted, cursor, may_have_deleted)
+            while isinstance(result := await step.run(), Unavailable) and result.definite:
+                if step.deleted:  # A definite failure would mean that the request had no effect.
+                    return ClearProgress(step.deleted, step.cursor)
+                if not step.may_have_deleted:
+                    break
+                # Reporting this as progress would make the caller repeat the step forever.
+                reason = result.reason
+                await asyncio.sleep(CLEAR_RETRY_S)
+            return result
     except TimeoutError:
-        return Unavailable(False, "The homes of the keys are not responding")
+        return Unavailable(False, reason)
+
+
+class _ClearStep:
+    """The state of one step of `clear`."""
+
+    def __init__(self, service: Service, prefix: str, cursor: str) -> None:
+        self._service = service
+        self._prefix = prefix
+        self._stop_at_s = asyncio.get_running_loop().time() + CLEAR_STEP_S
+        self.cursor = cursor  # Of the first page that may still have keys.
+        self.deleted = 0
+        self.may_have_deleted = False  # Whether the outcome of a bulk deletion is unknown.
+
+    async def run(self) -> ClearProgress | Unavailable:
+        """Delete keys until none is left, the time is up, or an operation fails."""
+        service, loop = self._service, asyncio.get_running_loop()
+        while isinstance(page := await service.list_keys(self._prefix, self.cursor), KeyPage):
+            count, keys, is_exact = await service.delete_uncached(page)
+            self.deleted += count
+            self.may_have_deleted |= not is_exact
+            for start in range(0, len(keys), DELETE_CHUNK_SIZE):
+                if start and loop.time() >= self._stop_at_s:
+                    return ClearProgress(self.deleted, self.cursor)  # The next step lists the rest.
+                count, failure = await _delete(service, keys[start : start + DELETE_CHUNK_SIZE])
+                self.deleted += count
+                if failure is not None:
+                    return failure
+            if page.next_cursor is None or loop.time() >= self._stop_at_s:
+                return ClearProgress(self.deleted, page.next_cursor)
+            self.cursor = page.next_cursor
+        return page
 
 
 async def _delete(service: Service, keys: list[str]) -> tuple[int, Unavailable | None]:
@@ -88,11 +113,3 @@ async def _delete(service: Service, keys: list[str]) -> tuple[int, Unavailable |
         for response in responses
     )
     return count, min(failures, key=lambda failure: failure.definite, default=None)
-
-
-def _after_failure(
-    failure: Unavailable, deleted: int, cursor: str, may_have_deleted: bool
-) -> ClearProgress | Unavailable:
-    """Report progress if there may have been some, because a definite failure means "no effect"."""
-    has_progress = deleted or may_have_deleted
-    return ClearProgress(deleted, cursor) if has_progress and failure.definite else failure

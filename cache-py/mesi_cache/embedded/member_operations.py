@@ -20,7 +20,6 @@ from mesi_cache.operations import CacheOperations, ReadResponse, WriteResponse
 from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run
 
-CLEAR_RETRY_S = 0.1
 CLEAR_TIMEOUT_S = 4.0  # How long `clear` waits for a member that is starting or failing over.
 RECORD_HITS_AFTER_S = 0.05
 MAX_UNRECORDED_HITS = 50_000
@@ -103,7 +102,7 @@ class MemberOperations(CacheOperations):
             may_retry = isinstance(progress, Unavailable) and progress.definite
             if not may_retry or loop.time() >= deadline_s:
                 return progress
-            await asyncio.sleep(CLEAR_RETRY_S)
+            await asyncio.sleep(compound.CLEAR_RETRY_S)
 
     def _encode_value(self, value: Any) -> bytes:
         text = self._codec.encode(value)

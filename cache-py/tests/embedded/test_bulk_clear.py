@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from cache_support.simulated_workers import Worker, Workers, nodes, until
+from mesi_cache import CacheUnavailable
 from mesi_cache.core.messages import Replicate
 from mesi_cache.node import bulk_delete
+from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import DeleteRequest
 from testkit.sim.streams import StreamLoop
@@ -94,6 +96,22 @@ def test_clear_waits_for_the_backups(
         interceptor.types = ()
         await clearing
         assert await c.call(c.cache.get_many(KEYS)) == {}
+
+    workers.run(main, seed=2)
+
+
+def test_clear_raises_if_it_makes_no_progress(
+    workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interceptor = Interceptor(monkeypatch)
+
+    async def main(loop: StreamLoop) -> None:
+        a, *_ = await start_filled_cluster(workers, tmp_path)
+        interceptor.types = (DeleteRequest,)
+        monkeypatch.setattr(MainMemory, "write_block_reason", "the disk is full")
+        with pytest.raises(CacheUnavailable, match="the disk is full") as raised:
+            await a.call(asyncio.wait_for(a.cache.clear("user:"), 10))
+        assert not raised.value.definite
 
     workers.run(main, seed=2)
 
