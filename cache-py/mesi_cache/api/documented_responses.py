@@ -135,7 +135,7 @@ class NodeMetrics(msgspec.Struct):
         peer_messages_dropped: Messages dropped because a peer was down or slow. Example: 0
         peers_connected: The number of connected members. Example: 2
         store_failures: Failed reads from the backing store. Example: 0
-        store_evictions: Values deleted to stay within `--store_bytes`. Example: 0
+        store_evictions: Values deleted because of `--store_bytes` or disk space. Example: 0
         requests: HTTP requests. Example: 130
         errors: HTTP responses with a status of 400 or above. Example: 5
         bytes: The total size of the cached values. Example: 420

@@ -114,6 +114,7 @@ class DiskMonitor:
         peers = [item.disk for item in heartbeats if item.disk and not item.is_leaving]
         majority = len(machine.membership.members.names) // 2 + 1
         self._policy.update(at_ms, self._status, peers if has_backups else (), majority)
+        self._update_eviction(peers, majority)
         self._log_changes(previous_fault)
         withdrawal = Withdrawal.NONE
         if has_backups and (self._memory.damage or self._policy.fault):
@@ -123,6 +124,23 @@ class DiskMonitor:
         self._failover.install_unsaved_view()
         if self._policy.fault is DiskFault.FULL:
             self._failover.discard_keys_if_replaced()
+
+    def _update_eviction(self, peers: list[DiskStatus], majority: int) -> None:
+        replication, usage = self._machine.replication, self._memory.unsaved.usage
+        if usage is None:
+            return
+        view, heartbeats = replication.view, replication.detector.live_heartbeats(now_ms())
+        has_reports = any(item.disk for item in heartbeats.values())
+        if view.has_backups and not (has_reports and replication.is_in_view):
+            # This member is starting, is cut off, or has handed over its keys.
+            self._policy.suspend_eviction(now_ms())
+        else:
+            has_only_copies = bool(view.failed) and self._machine.settings.me in view.homes
+            is_replaceable = view.has_backups and len(peers) >= majority and not has_only_copies
+            self._policy.update_eviction(
+                now_ms(), self._status, peers, is_replaceable=is_replaceable
+            )
+        usage.evicts_for_disk = self._policy.may_evict
 
     def _measure(self, *, needs_probe: bool, are_all_peers_slow: bool) -> DiskStatus:
         commit_log, agreement = self._memory.log, self._machine.replication.agreement

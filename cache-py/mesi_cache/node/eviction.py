@@ -1,6 +1,7 @@
 """Eviction of stored values, which keeps a node's main memory within `--store_bytes`.
 
-The limit is lower while the disk is nearly full (see `StoreUsage.disk_limit_bytes`).
+The limit is lower while the disk is nearly full, unless the peers can take over this node's keys
+(see `StoreUsage.disk_limit_bytes` and `core/replication/disk_health.py`).
 
 An eviction is an ordinary delete. It therefore invalidates the key's cached copies, reaches the
 key's backup, and keeps the key's version, so that no reader can see the value again afterward.
@@ -18,17 +19,22 @@ key's backup, so after a failover, eviction follows the order of the writes.
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
 from mesi_cache.clock import now_ms
 from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.records import Cas, Delete, Operation
+from mesi_cache.core.replication.disk_health import RESTART_GRACE_MS
 from mesi_cache.core.step import Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.records.usage import StoreUsage
+
+log = logging.getLogger(__name__)
 
 MAX_CANDIDATES = 1_000  # Keys that one round examines.
 HEADROOM = 0.02  # The share of the limit to free in addition, so that rounds are not tiny.
@@ -36,7 +42,7 @@ HEADROOM = 0.02  # The share of the limit to free in addition, so that rounds ar
 # backups on this node. If each freed its whole excess, a burst of writes could empty the cluster.
 ROUND_SHARE = 0.25
 RETRY_S = 0.25  # The pause after a round that could not delete anything.
-RESTART_GRACE_MS = 300_000  # How long the limit stays raised while a member is missing.
+REPORT_INTERVAL_S = 10.0
 # No key has this version. The home removes an expired value before it evaluates any operation, so
 # this has that effect alone. A delete could remove a value that a client has just written.
 _REMOVE_IF_EXPIRED = Cas(-1, b"null")
@@ -61,6 +67,24 @@ class Evictor:
         self._metrics = metrics
         self._apply_to_all = apply_to_all
         self._round_start = 0  # The value of `next_use()` in the previous round.
+        self._unreported = Counter[str]()  # Evictions since the last report, by "disk" or "limit".
+
+    async def report(self) -> None:
+        """Log the number of evicted values periodically, and once more when canceled."""
+        while True:
+            try:
+                await asyncio.sleep(REPORT_INTERVAL_S)
+            finally:
+                if count := self._unreported.pop("disk", 0):
+                    log.warning(
+                        "evicted %d values from the cluster for lack of disk space in %s: free "
+                        "some space, or lower --store_bytes",
+                        count,
+                        self._memory.directory,
+                        extra={"event": "disk_eviction"},
+                    )
+                if count := self._unreported.pop("limit", 0):
+                    log.info("evicted %d values from the cluster to meet --store_bytes", count)
 
     async def run(self, usage: StoreUsage) -> None:
         """Evict values whenever `usage` exceeds its limit, until canceled."""
@@ -81,12 +105,15 @@ class Evictor:
         """Return how much must be evicted now. The result is not positive if there is space."""
         if self._machine.replication.has_obsolete_keys:
             return 0
+        return usage.excess_over(self._limit_bytes(usage))
+
+    def _limit_bytes(self, usage: StoreUsage) -> float:
+        """Return `--store_bytes`, raised by the share of a member that may be restarting."""
         since_ms, count = self._failover.degraded_since_ms, len(self._machine.placement.members)
         is_in_grace = since_ms is not None and now_ms() < since_ms + RESTART_GRACE_MS
         if is_in_grace and self._machine.replication.view.has_backups:
-            raised_bytes = usage.limit_bytes * count / (count - 1)
-            return usage.total_bytes - min(raised_bytes, usage.disk_limit_bytes)
-        return usage.excess_bytes
+            return usage.limit_bytes * count / (count - 1)
+        return usage.limit_bytes
 
     async def _remove_expired(self, usage: StoreUsage) -> bool:
         """Remove some expired values. Return False if there are none or their homes are down."""
@@ -104,12 +131,14 @@ class Evictor:
     async def _evict(self, usage: StoreUsage) -> bool:
         """Delete some of the least recently used values. Return whether any were deleted."""
         excess_bytes = self._excess_bytes(usage)
+        cause = "limit" if usage.total_bytes > self._limit_bytes(usage) else "disk"
         victims = self._choose_victims(usage, excess_bytes) if excess_bytes > 0 else []
         deleted = sum(
             isinstance(response, WriteResult) and response.outcome.status == "done"
             for response in await self._apply_to_all(victims, Delete())
         )
         self._metrics.store_evictions += deleted
+        self._unreported[cause] += deleted
         for key in victims:
             usage.defer(key)  # A key whose home is down must not block the others.
         return deleted > 0

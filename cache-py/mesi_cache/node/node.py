@@ -209,6 +209,7 @@ class NodeDriver(ClientCalls):
         if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
             executor.tasks.spawn(evictor.run(memory.unsaved.usage))
+            executor.tasks.spawn(evictor.report())
         executor.tasks.spawn(self._disk_monitor.run())
         executor.tasks.spawn(scan_forever(memory))
         executor.tasks.spawn(watch_files(memory, self._data_dir))

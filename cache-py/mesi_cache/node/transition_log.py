@@ -81,7 +81,8 @@ class TransitionLogger:
             before = explain.mesi_letter(transition.before)
             after = "M" if label == "UPGRADE" else explain.mesi_letter(transition.after)
             key = redact_long_key(transition.key)
-            self._log.write(f"{label} key={key} {before}->{after}{source_text}")
+            note = " (only the cached copy)" if label == "EVICT" else ""
+            self._log.write(f"{label} key={key} {before}->{after}{source_text}{note}")
 
     def log_message(self, member: str, message: Message) -> None:
         """Explain an outgoing message. This is used only at the `lecture` log level."""

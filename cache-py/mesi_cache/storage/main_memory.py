@@ -144,7 +144,7 @@ class MainMemory:
         if self._write_log is not None and file is not None:
             self._write_log.reserve.allocate(MIN_FREE_BYTES)
             # The periodic measurements begin only after the node has tried to reach its peers.
-            self.log.record_space(file.measure_space(directory))
+            self.log.record_space(file.measure_space(directory), self.unsaved.count)
 
         store, unsaved = self.store, self.unsaved
         if config.store_bytes is not None:
@@ -252,7 +252,12 @@ class MainMemory:
         full = [f"{DISK_FULL}: this home is rejecting writes"] if self.log.is_full else []
         usage = self.unsaved.usage
         if usage is not None and usage.is_limited_by_disk:
-            full.append("the disk is nearly full: values are evicted below --store_bytes")
+            action = (
+                "values are evicted below --store_bytes"
+                if usage.evicts_for_disk
+                else "the other members will take over this node's keys"
+            )
+            full.append(f"the disk is nearly full: {action}")
         return [*full, *self.store.warnings]
 
     @property

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cache_support.disk_faults import readiness
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.storage.records.transfer import KeyTransfer
@@ -167,7 +169,9 @@ def test_lowering_the_limit_does_not_empty_a_cluster_with_backups(tmp_path: Path
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_nearly_full_disk_evicts_instead_of_rejecting_writes(tmp_path: Path, size: int) -> None:
+def test_nearly_full_disk_evicts_instead_of_rejecting_writes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, size: int
+) -> None:
     """Each value takes a page of 4 KiB, so the values would fill the disk below the limit."""
     value, keys = "x" * 1_100, [f"key{number}" for number in range(2_400)]
 
@@ -185,6 +189,49 @@ def test_nearly_full_disk_evicts_instead_of_rejecting_writes(tmp_path: Path, siz
         assert keys[0] not in present
         assert present[-30:] == keys[::10][-30:]
         assert "nearly full" in str(await cluster.get(host, "/readyz"))
+        await asyncio.sleep(30)
+        counts = re.findall(r"evicted (\d+) values .* lack of disk space", caplog.text)
+        assert sum(map(int, counts)) == len(keys) - len(await present_keys(cluster, host, keys))
+
+    simulate(tmp_path, script)
+
+
+async def start_with_values(cluster: Servers, disks_mib: list[int], count: int) -> list[str]:
+    """Start a node on each disk, store `count` values of 100 kB, and return their keys."""
+    cluster.create(len(disks_mib), "--store_bytes=500000000", "--capacity=10")
+    for host, size_mib in zip(cluster.members, disks_mib, strict=True):
+        host.capacity_bytes = size_mib << 20
+    cluster.start_all()
+    await cluster.until_healthy()
+    keys = [f"key{number}" for number in range(count)]
+    async with cluster.client() as cache:
+        await cache.set_many(dict.fromkeys(keys, VALUE * 100))
+    await asyncio.sleep(2)
+    return keys
+
+
+def test_gradually_filling_disk_hands_over_and_evicts_nothing(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        keys = await start_with_values(cluster, [20, 1_000, 1_000], 100)
+        small, large, _ = cluster.members
+        for free_mib in (6, 5, 4, 3, 1):
+            assert small.capacity_bytes is not None
+            small.capacity_bytes -= small.free_bytes() - (free_mib << 20)
+            await asyncio.sleep(3)
+        assert "other members store" in await readiness(cluster, small)
+        assert await present_keys(cluster, large, keys) == keys
+
+    simulate(tmp_path, script)
+
+
+def test_restart_evicts_nothing_if_the_temporary_backups_fit(tmp_path: Path) -> None:
+    async def script(cluster: Servers) -> None:
+        keys = await start_with_values(cluster, [20, 20, 20], 150)
+        await cluster.stop(cluster.members[0])
+        await asyncio.sleep(10)
+        cluster.members[0].start()
+        await cluster.until_healthy()
+        assert await present_keys(cluster, cluster.members[0], keys) == keys
 
     simulate(tmp_path, script)
 

@@ -3,6 +3,9 @@
 A *withdrawn* member reports in its heartbeats that it is leaving, so the others take over its keys
 as they do at a shutdown. It keeps serving its own clients, as a cache that stores no key. A member
 withdraws only if its peers report better disks, because a handover would otherwise not help.
+
+An eviction deletes a value from the whole cluster. A member with a nearly full disk therefore
+evicts only if it cannot expect to withdraw once that disk is full.
 """
 
 from collections.abc import Sequence
@@ -20,6 +23,8 @@ CONFIRMATION_MS = 150  # How long a fault must last. The caller checks less ofte
 MIN_RETURN_DELAY_MS = 5_000
 MAX_RETURN_DELAY_MS = 320_000
 FORGET_AFTER_MS = 600_000  # A withdrawal this long after the last return starts at the minimum.
+RESTART_GRACE_MS = 300_000  # How long eviction allows for a missing member to return.
+FULL_GRACE_MS = 2_000  # The same for a member whose full disk is rejecting writes.
 
 
 class DiskFault(Enum):
@@ -34,10 +39,13 @@ class DiskPolicy:
 
     Attributes:
         fault: Why this member is withdrawn, or None if it is not.
+        may_evict: Whether a nearly full disk makes this member evict values.
     """
 
     def __init__(self) -> None:
         self.fault: DiskFault | None = None
+        self.may_evict = False
+        self._replaceable_ms = -NEVER  # When the peers were last able to take over.
         self._change_at_ms = NEVER  # When `fault` changes, if the reports stay as they are.
         self._return_delay_ms = MIN_RETURN_DELAY_MS
         self._returned_ms = -NEVER  # The end of the latest withdrawal.
@@ -58,6 +66,21 @@ class DiskPolicy:
         ):
             self.fault, self._returned_ms = None, now_ms
 
+    def update_eviction(
+        self, now_ms: float, own: DiskStatus, peers: Sequence[DiskStatus], *, is_replaceable: bool
+    ) -> None:
+        """Set `may_evict`. `is_replaceable` is whether `peers` could take over, given the space."""
+        if not _have_room(own, peers):
+            self.may_evict = True
+        elif is_replaceable:
+            self.suspend_eviction(now_ms)
+        elif now_ms >= self._replaceable_ms + (FULL_GRACE_MS if own.is_full else RESTART_GRACE_MS):
+            self.may_evict = True
+
+    def suspend_eviction(self, now_ms: float) -> None:
+        """Clear `may_evict`, and restart the grace period."""
+        self.may_evict, self._replaceable_ms = False, now_ms
+
     def _has_lasted(self, now_ms: float, condition: bool, duration_ms: float) -> bool:
         self._change_at_ms = min(self._change_at_ms, now_ms + duration_ms) if condition else NEVER
         if now_ms < self._change_at_ms:
@@ -72,10 +95,11 @@ def _find_fault(own: DiskStatus, peers: Sequence[DiskStatus], majority: int) -> 
     faster_count = sum(0 < peer.sync_ms <= own.sync_ms / OUTLIER_FACTOR for peer in peers)
     if own.sync_ms >= STALLED_SYNC_MS and faster_count >= majority:
         return DiskFault.SLOW
-    share_mb = own.used_mb / len(peers)
-    if own.is_full and all(peer.spare_mb >= share_mb + MARGIN_MB for peer in peers):
-        return DiskFault.FULL
-    return None
+    return DiskFault.FULL if own.is_full and _have_room(own, peers) else None
+
+
+def _have_room(own: DiskStatus, peers: Sequence[DiskStatus]) -> bool:
+    return all(peer.spare_mb >= own.used_mb / len(peers) + MARGIN_MB for peer in peers)
 
 
 def _has_recovered(fault: DiskFault, own: DiskStatus, peers: Sequence[DiskStatus]) -> bool:

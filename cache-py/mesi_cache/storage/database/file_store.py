@@ -18,7 +18,6 @@ from mesi_cache.storage.database.free_space import DiskSpace
 from mesi_cache.storage.database.sqlite_store import SqliteFile, raise_if_busy
 from mesi_cache.storage.integrity.damage import describe_damage
 from mesi_cache.storage.store import (
-    DiskFullError,
     KeySelector,
     LastUses,
     LoadResult,
@@ -184,13 +183,5 @@ class SqliteStore(FileStore, LocalStore):
         return [(await self.load([key]))[0] for key in keys]
 
     async def save(self, batch: SaveBatch) -> None:
-        """Store `batch` in one durable transaction."""
-        save = partial(self.file.save, collect_all=True)
-        try:
-            await self._write(save, batch)
-        except DiskFullError:
-            # Deletes free the space that the other records need. They stay in the log too.
-            deletes = [(key, record) for key, record in batch.records if record.value is None]
-            if deletes:
-                await self._write(save, SaveBatch(deletes, batch.applied, (), 0, may_collect=False))
-            raise
+        """Store `batch` durably."""
+        await self._write(partial(self.file.save, collect_all=True), batch)

@@ -14,17 +14,20 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
-from itertools import islice, takewhile
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate, islice, takewhile
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
 from mesi_cache.config import ConfigError
+from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.storage import legacy
 from mesi_cache.storage.database import free_space, row_checksums
@@ -34,6 +37,7 @@ from mesi_cache.storage.database.database_check import (
     require_access,
     schema_checksum,
 )
+from mesi_cache.storage.database.free_space import ROW_WAL_BYTES
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.integrity.damage import DamageError, LostFileError
 from mesi_cache.storage.origin.origin_address import is_same_origin
@@ -407,16 +411,61 @@ class SqliteFile:
     # --- Writing ---
 
     def save(self, batch: SaveBatch, *, collect_all: bool) -> None:
-        """Store `batch` in one durable transaction, and collect garbage.
+        """Store `batch` durably, and collect garbage.
+
+        This takes one transaction unless space is low. Only the last transaction stores
+        `batch.log_start`, so the log completes a save that was interrupted.
 
         `collect_all` is false if the backing store is an external origin. Tombstones and expired
         values are then collected only for reserved keys and for writes that the origin has
         accepted.
         """
+        row_count = len(batch.records) + len(batch.last_uses) + len(batch.idempotency_rows)
+        needed_bytes = row_count * ROW_WAL_BYTES + sum(map(_value_size, batch.records))
+        spare_bytes = self._transaction_bytes() - needed_bytes
+        if spare_bytes < 0:
+            # Deletes go first, because they free space. Neighboring keys share their pages.
+            records = sorted(batch.records, key=lambda item: (item[1].value is not None, item[0]))
+            self._write_in_parts(self._save_records, records, _value_size)
+            self._write_in_parts(self._save_last_uses, sorted(batch.last_uses.items()))
+            self._write_in_parts(self._save_idempotency_rows, batch.idempotency_rows)
+            batch = replace(batch, records=(), last_uses={}, idempotency_rows=())
+            spare_bytes = self._transaction_bytes()
         with self._transaction():
             self._save_rows(batch)
             if batch.may_collect:
-                self._collect_garbage(batch.cluster_ms, collect_all=collect_all)
+                limit = min(max(1, spare_bytes // ROW_WAL_BYTES), SWEEP_BATCH_SIZE)
+                self._collect_garbage(batch.cluster_ms, limit, collect_all=collect_all)
+
+    def _write_in_parts(
+        self,
+        write: Callable[[Sequence[T]], None],
+        rows: Sequence[T],
+        value_size: Callable[[T], int] = lambda _: 0,
+    ) -> None:
+        """Pass `rows` to `write`, in as many transactions as the free space requires.
+
+        Raises:
+            DiskFullError: A row does not fit. The rows of earlier transactions stay stored.
+        """
+        offsets = [0, *accumulate(ROW_WAL_BYTES + value_size(row) for row in rows)]
+        start = 0
+        while start < len(rows):
+            if offsets[-1] > self._transaction_bytes():
+                free_space.empty_wal(self._writer)
+            end = bisect_right(offsets, offsets[start] + self._transaction_bytes()) - 1
+            if end <= start and value_size(rows[start]):
+                raise DiskFullError(DISK_FULL, may_take_effect=False)
+            end = max(end, start + 1)  # A delete may use the last free pages.
+            with self._transaction():
+                write(rows[start:end])
+            start = end
+
+    def _transaction_bytes(self) -> int:
+        try:
+            return self.measure_space(self.path.parent).transaction_bytes
+        except FileNotFoundError:
+            raise LostFileError(self.path) from None
 
     def save_with_origin(
         self,
@@ -457,7 +506,7 @@ class SqliteFile:
                 self._origin_version_count -= self._remove_rows(
                     "known", f"key IN ({oldest_query})", (SWEEP_BATCH_SIZE,)
                 )
-            self._collect_garbage(batch.cluster_ms, collect_all=False)
+            self._collect_garbage(batch.cluster_ms, SWEEP_BATCH_SIZE, collect_all=False)
             if marker:
                 self._set_marker(marker)
         self.marker = marker or self.marker
@@ -545,15 +594,16 @@ class SqliteFile:
     def import_page(self, content: bytes, last_uses: LastUses) -> None:
         """Import an exported page, skipping keys that exist in any local table."""
         table, rows = msgspec.msgpack.decode(content)
+        if table == "main_memory":
+            write = partial(self._import_records, last_uses=last_uses)
+            self._write_in_parts(write, rows, lambda row: len(row[1] or b""))
+            return
         with self._transaction():
             if table == "floors":
                 self._import_floors(rows)
                 return
             if table not in sql.TABLES:
                 raise ValueError(f"cannot import a page of unknown table {table!r}")
-            if table == "main_memory":
-                self._import_records(rows, last_uses)
-                return
             skip_query = sql.SKIP_IMPORT[table]
             rows = [row for row in rows if not self._writer.execute(skip_query, row[:1]).fetchone()]
             statement = f"REPLACE INTO {table} VALUES {{}}"  # noqa: S608 - checked
@@ -614,7 +664,7 @@ class SqliteFile:
     def measure_space(self, directory: Path) -> free_space.DiskSpace:
         """Measure the space for the database and for the log's `directory`."""
         free_bytes = min(measure_space(path).free_bytes for path in {directory, self.path.parent})
-        return free_space.measure(self._writer, free_bytes)
+        return free_space.measure(self._writer, free_bytes, self.path.stat().st_size)
 
     def reclaim_space(self, directory: Path, *, expects_growth: bool) -> free_space.DiskSpace:
         """Return unused space to the file system, and then call `measure_space`."""
@@ -638,8 +688,7 @@ class SqliteFile:
             "REPLACE INTO about VALUES ('versions_from', ?)", (str(self._version_floor),)
         )
 
-    def _save_rows(self, batch: SaveBatch) -> None:
-        encode = msgspec.msgpack.Encoder().encode
+    def _save_records(self, records: Sequence[tuple[str, Record]]) -> None:
         rows = [
             (
                 key,
@@ -647,24 +696,34 @@ class SqliteFile:
                 record.version,
                 record.expires_ms if record.value is not None else 0,
             )
-            for key, record in batch.records
+            for key, record in records
         ]
         self.rows.write_records(rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
-        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, [*batch.last_uses.items()])
+
+    def _save_last_uses(self, rows: Sequence[tuple[str, int]]) -> None:
+        row_checksums.execute_for_rows(self._writer, sql.SET_LAST_USES, rows)
+
+    def _save_idempotency_rows(self, rows: Sequence[IdempotencyRow]) -> None:
+        self._writer.executemany(
+            "REPLACE INTO retries VALUES (?, ?, ?, ?)",
+            [
+                (name, fingerprint, until_ms, msgspec.msgpack.encode(outcome))
+                for name, fingerprint, until_ms, outcome in rows
+            ],
+        )
+
+    def _save_rows(self, batch: SaveBatch) -> None:
+        self._save_records(batch.records)
+        self._save_last_uses([*batch.last_uses.items()])
+        self._save_idempotency_rows(batch.idempotency_rows)
+        encode = msgspec.msgpack.Encoder().encode
         self._writer.execute("DELETE FROM applied")
         self._writer.executemany(
             "INSERT INTO applied VALUES (?, ?, ?, ?)",
             [
                 (source, floor, operation_id, encode(outcome))
                 for source, floor, operation_id, outcome in batch.applied
-            ],
-        )
-        self._writer.executemany(
-            "REPLACE INTO retries VALUES (?, ?, ?, ?)",
-            [
-                (name, fingerprint, until_ms, encode(outcome))
-                for name, fingerprint, until_ms, outcome in batch.idempotency_rows
             ],
         )
         self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.cluster_ms),))
@@ -699,15 +758,13 @@ class SqliteFile:
             ],
         )
 
-    def _collect_garbage(self, cluster_ms: float, *, collect_all: bool) -> None:
+    def _collect_garbage(self, cluster_ms: float, limit: int, *, collect_all: bool) -> None:
         condition = "" if collect_all else f"{_COLLECTIBLE} AND "
         expired_query = (
             f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
         )
         before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
-        self._remove_rows(
-            "main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
-        )
+        self._remove_rows("main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, limit))
         if self._tombstone_count > MAX_TOMBSTONES:
             # The running count is too high after overwrites, so recount before removing rows.
             self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
@@ -717,7 +774,7 @@ class SqliteFile:
                 "value IS NULL ORDER BY version LIMIT ?"
             )
             self._tombstone_count -= self._remove_rows(
-                "main_memory", f"key IN ({lowest_query})", (SWEEP_BATCH_SIZE,)
+                "main_memory", f"key IN ({lowest_query})", (limit,)
             )
 
     def _remove_rows(self, table: str, condition: str, values: Sequence[object]) -> int:
@@ -809,6 +866,10 @@ def raise_if_busy(error: BaseException) -> None:
         is_locked = error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
         reason = FILE_IS_BUSY if is_locked else str(error)
         raise StoreUnavailableError(reason, may_take_effect=False) from error
+
+
+def _value_size(item: tuple[str, Record]) -> int:
+    return len(item[1].value or b"")
 
 
 def _placeholders(values: Sequence[object]) -> str:

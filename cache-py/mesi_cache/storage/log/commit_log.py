@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mesi_cache.config import Config
 from mesi_cache.core.records import LogEntry
-from mesi_cache.storage.database.free_space import MIN_FREE_BYTES, DiskSpace
+from mesi_cache.storage.database.free_space import MIN_FREE_BYTES, DiskSpace, padded_size
 from mesi_cache.storage.log.write_log import WriteLog
 from mesi_cache.storage.store import LogStart
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
@@ -96,8 +96,8 @@ class CommitLog:
         """Write `entries` without a sync, or buffer them on a full disk. Return their position."""
         write_log = self._active
         if write_log is not None:
-            self.headroom_bytes -= write_log.append(entries)
-            if write_log.size > min(CHECKPOINT_BYTES, self.headroom_bytes):
+            self.headroom_bytes -= padded_size(write_log.append(entries), len(entries))
+            if write_log.size > min(CHECKPOINT_BYTES, self.headroom_bytes // 2):
                 self.save_requested.set()
         self.appended += 1
         if self._commit_request is not None:
@@ -175,7 +175,7 @@ class CommitLog:
     def needs_checkpoint(self) -> bool:
         """Whether the current segment is too large to wait for the interval."""
         segments = self._segments
-        limit_bytes = max(0, min(CHECKPOINT_BYTES, self.headroom_bytes))
+        limit_bytes = max(0, min(CHECKPOINT_BYTES, self.headroom_bytes // 2))
         return segments is not None and segments.size > limit_bytes
 
     async def rotate(self) -> LogStart | None:
@@ -253,10 +253,11 @@ class CommitLog:
         """Whether the disk is full, but still has room for the deletes that would free it."""
         return self.is_full and not self.is_stalled
 
-    def record_space(self, space: DiskSpace) -> None:
-        """Compute the headroom from a new measurement."""
+    def record_space(self, space: DiskSpace, unsaved_count: int) -> None:
+        """Compute the headroom from a new measurement and the number of unsaved rows."""
         if self._segments is not None:
-            self.headroom_bytes = space.headroom(self._segments.written_offset - self._saved_offset)
+            unsaved_bytes = self._segments.written_offset - self._saved_offset
+            self.headroom_bytes = space.headroom(padded_size(unsaved_bytes, unsaved_count))
             self.used_bytes = space.used_bytes
 
     async def adjust_reserve(self, free_bytes: int) -> None:

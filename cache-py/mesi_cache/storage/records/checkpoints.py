@@ -1,6 +1,6 @@
 """Checkpoints, which save the logged writes to the backing store and delete old log segments.
 
-Each checkpoint is one transaction, which also records where the log now starts. Recovery ignores
+A checkpoint's last transaction also records where the log now starts. Recovery ignores
 earlier segments, so a crash before their deletion cannot bring back an old value. Saves also remove
 expired values, even on an idle node.
 """
@@ -78,19 +78,19 @@ class Checkpointer:
                 if has_work or self._store.needs_save or self._needs_sweep:
                     await self.checkpoint()
                 self.has_probed_store = True
-                await self._manage_space()
+                await self.manage_space()
                 checkpoint_at = loop.time() + CHECKPOINT_INTERVAL_S
                 # One save removes a limited number of rows, so that it stays short.
                 if self._needs_sweep and not (self._save_error or self._has_origin):
                     checkpoint_at, interval_s = loop.time(), SWEEP_INTERVAL_S
             elif self._log.needs_checkpoint:
                 await self.checkpoint()
-                await self._manage_space()
+                await self.manage_space()
             elif self._log.awaits_save:
                 await self.save()
             await wait_and_clear(self._log.save_requested, interval_s)
 
-    async def _manage_space(self) -> None:
+    async def manage_space(self) -> None:
         """Return the space of deleted values, and determine whether the disk is full."""
         if not isinstance(self._store, FileStore):
             return
@@ -100,7 +100,7 @@ class Checkpointer:
         except (StoreUnavailableError, FileNotFoundError) as e:  # A save reports either of these.
             log.debug("cannot measure the free space: %s", e)
             return
-        self._log.record_space(space)
+        self._log.record_space(space, self._unsaved.count)
         self._unsaved.limit_growth(space.growth_bytes)
         await self._log.adjust_reserve(space.free_bytes)
 

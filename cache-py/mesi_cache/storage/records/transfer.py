@@ -92,11 +92,11 @@ class KeyTransfer:
                         f"cannot import another member's keys ({e}): start all members with the "
                         "same kind of --store"
                     ) from e
-                self._log.headroom_bytes -= len(rows) // 2  # It bypasses the log.
 
         async with self._lock:
             await self._checkpoints.save_all()
             await self._retry(import_if_needed)
+            await self._checkpoints.manage_space()  # The log has not counted these rows.
 
     async def keep_only(
         self, select: KeySelector, is_needed: Callable[[], bool] = lambda: True

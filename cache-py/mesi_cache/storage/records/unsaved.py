@@ -136,7 +136,9 @@ class UnsavedWrites:
     def limit_growth(self, growth_bytes: int) -> None:
         """Derive `StoreUsage.disk_limit_bytes` from `DiskSpace.growth_bytes`."""
         if self.usage is not None:
-            self.usage.disk_limit_bytes = self.usage.total_bytes + growth_bytes / MAX_DISK_FACTOR
+            # Choose the factor that evicts least, because the next measurement can correct it.
+            factor = 1 if growth_bytes > 0 else MAX_DISK_FACTOR
+            self.usage.disk_limit_bytes = self.usage.total_bytes + growth_bytes / factor
             self._over_limit.set()
 
     async def wait_until_over_limit(self) -> None:

@@ -36,12 +36,14 @@ class StoreUsage:
     Attributes:
         disk_limit_bytes: The total at which the disk is nearly full. Each measurement of the disk
             corrects this estimate, and it is infinite before the first.
+        evicts_for_disk: Whether that limit applies. It is a copy of `DiskPolicy.may_evict`.
         is_sorted: False if a key may be out of order because it was restored or copied.
     """
 
     def __init__(self, limit_bytes: int, sizes: Iterable[SizeChange]) -> None:
         self.limit_bytes = limit_bytes
         self.disk_limit_bytes = float("inf")
+        self.evicts_for_disk = False
         self.total_bytes = 0
         self.is_sorted = True
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
@@ -54,7 +56,13 @@ class StoreUsage:
     @property
     def excess_bytes(self) -> float:
         """The amount by which the stored data exceeds a limit. Negative if there is space."""
-        return self.total_bytes - min(self.limit_bytes, self.disk_limit_bytes)
+        return self.excess_over(self.limit_bytes)
+
+    def excess_over(self, limit_bytes: float) -> float:
+        """Return `excess_bytes` for another value of `--store_bytes`."""
+        if self.evicts_for_disk:
+            limit_bytes = min(limit_bytes, self.disk_limit_bytes)
+        return self.total_bytes - limit_bytes
 
     @property
     def is_limited_by_disk(self) -> bool:

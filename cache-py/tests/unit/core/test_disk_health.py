@@ -67,6 +67,18 @@ def test_member_does_not_return_to_a_disk_that_its_keys_would_fill() -> None:
     assert not polls.run(DiskStatus(5, False, 0, 120), peers, 26)
 
 
+@pytest.mark.parametrize(("own", "grace_ms"), [(HEALTHY, 300_000), (FULL, 2_000)])
+def test_eviction_waits_for_a_missing_peer(own: DiskStatus, grace_ms: int) -> None:
+    policy = DiskPolicy()
+    policy.update_eviction(0, own, [HEALTHY, FULL], is_replaceable=True)
+    assert policy.may_evict
+    policy.update_eviction(0, own, [HEALTHY, HEALTHY], is_replaceable=True)
+    policy.update_eviction(grace_ms - 1, own, [HEALTHY], is_replaceable=False)
+    assert not policy.may_evict
+    policy.update_eviction(grace_ms, own, [HEALTHY], is_replaceable=False)
+    assert policy.may_evict
+
+
 def test_less_complete_logs_rank_lower() -> None:
     names = (*NAMES, "d", "e")
     restarted = replace(RUNNING, incarnation=2, silent=("c",))
