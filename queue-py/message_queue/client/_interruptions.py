@@ -2,7 +2,8 @@
 
 Both can end with `SystemExit` and any exit code, so the client checks where the exception was
 raised. Python runs a signal handler on top of the interrupted code, which puts the handler into the
-traceback. The client therefore does not have to replace the application's handlers.
+traceback. A handler that only sets a flag leaves no such trace, so the client also records whether
+SIGTERM has arrived. It cannot do that for SIGINT, whose handler asyncio compares by identity.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import signal
+from collections.abc import Callable
 from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
@@ -23,6 +25,19 @@ _STOP_SIGNALS: Final = frozenset(
 """SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
 
 
+class SigtermRecorder:
+    """A handler of SIGTERM that records the signal, and then calls the application's handler."""
+
+    has_received = False  # Shared by all instances, because the handler may uninstall itself.
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        SigtermRecorder.has_received = True
+        self._handler(number, frame)
+
+
 def is_interruption(error: BaseException) -> bool:
     """Return whether an exception means that a job was canceled or stopped by a signal."""
     if isinstance(error, Exception):
@@ -32,6 +47,7 @@ def is_interruption(error: BaseException) -> bool:
     return (
         isinstance(error, asyncio.CancelledError | GeneratorExit)
         or type(error).__name__ == "GreenletExit"  # The cancellation of gevent and eventlet.
+        or SigtermRecorder.has_received
         or _is_caused_by_signal(error)
     )
 

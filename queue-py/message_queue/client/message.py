@@ -36,6 +36,10 @@ class Message(AsyncOnly):
     itself does count, and so does one in a handler of SIGALRM or SIGABRT, which enforce time
     limits. If another task calls `sys.exit`, asyncio cancels the block, which does not count. To
     make such an exit count, start the job's tasks in a `TaskGroup` instead of with `gather`.
+
+    After SIGTERM, the job's own exit does not count either, provided that the main thread has
+    called `consume` after installing its handler. In other cases where a handler only sets a flag,
+    call `give_back` before the exit.
     """
 
     def __init__(self, delivery: Delivery) -> None:

@@ -220,6 +220,11 @@ EXITS = {
         f"{library}-handler": (BLOCKING_JOB.format(SIGTERM_FROM_OUTSIDE), patch, 1)
         for library, patch in MONKEY_PATCHES.items()
     },
+    **{
+        name: (program.replace("lambda *_: sys.exit(1)", "lambda *_: None").format(job), "", 1)
+        for name, program in (("flag", BLOCKING_JOB), ("async-flag", ASYNCIO_JOB))
+        for job in ["signal.raise_signal(signal.SIGTERM); sys.exit(1)"]
+    },
     "async-job": (ASYNCIO_JOB.format("sys.exit(1)"), "", 2),
     "async-thread": (ASYNCIO_JOB.format("await asyncio.to_thread(sys.exit, 1)"), "", 2),
     "async-handler": (ASYNCIO_JOB.format("signal.raise_signal(signal.SIGTERM)"), "", 1),
