@@ -16,6 +16,7 @@ RELEASES: Final = {
     "0.3.0": "2dff7b7d",
     "0.4.0": "dd8e70ca",
     "0.5.0": "50cfe15a",
+    "0.6.0": "6df5335d",
 }
 """The last commit of each version, oldest first."""
 

@@ -33,6 +33,8 @@ TEST_FILES = (
     "distributed-lock-py/tests/cluster/test_callers.py",
     "distributed-lock-py/tests/cluster/test_lock_objects.py",
     "distributed-lock-py/tests/cluster/test_client.py",
+    "distributed-lock-py/tests/cluster/test_event_loops.py",
+    "distributed-lock-py/tests/cluster/test_handovers.py",
     "distributed-lock-py/tests/cluster/test_blocking_environments.py",
     "distributed-lock-py/tests/cluster/test_rate_limiting_proxy.py",
     "distributed-lock-py/tests/sim/test_client_cases.py",

@@ -106,7 +106,7 @@ async def keeps_hold_after_withdrawn_renewal(cluster: Cluster, name: str) -> boo
 
 
 async def test_lock_rules_change_only_after_the_last_upgrade(tmp_path: Path) -> None:
-    old_main_file = main_file_of("lock", LAST_VERSION)
+    old_main_file = main_file_of("lock", "0.5.0")  # The last release with the earlier rules.
     async with service_cluster("lock", old_main_file, tmp_path) as cluster:
         install(cluster, main_file_of("lock"))
         for index, node in enumerate(cluster.nodes):
