@@ -31,6 +31,7 @@ def finished_logging(stderr):
     command, root = [sys.executable, "-c", PROGRAM], Path(__file__).parents[2]
     with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE, stderr=stderr) as process:
         try:
+            assert process.stdout is not None
             assert process.stdout.readline().strip() == b"logged"
             yield process
         finally:

@@ -41,7 +41,7 @@ async def test_windows_listener_pauses_only_without_resources(
     winerror, is_exhausted, monkeypatch, caplog
 ):
     loop, error = asyncio.get_running_loop(), OSError(errno.EINVAL, "accept failed")
-    error.winerror = winerror
+    monkeypatch.setattr(error, "winerror", winerror, raising=False)
 
     async def fail_once(_, accept=loop.sock_accept):
         monkeypatch.setattr(loop, "sock_accept", accept)
