@@ -15,6 +15,19 @@ from typing import Any
 import msgspec
 
 from mesi_cache.api.cluster_responses import CachedLine
+from mesi_cache.vendor.nodekit.http import openapi
+
+
+class Error(openapi.Error):
+    """The body of an error response. It may have further fields with details.
+
+    Attributes:
+        key: The key that the error concerns. Example: "city"
+        version: After a conflict, the key's current version. Example: 3
+    """
+
+    key: str | msgspec.UnsetType = msgspec.UNSET
+    version: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class KeyResult(msgspec.Struct):

@@ -241,6 +241,7 @@ class Member:
                         warnings=config.token_warnings(config.addr),
                         status_types=(cluster_responses.Status,),
                         metrics_types=(documented_responses.NodeMetrics,),
+                        error_type=documented_responses.Error,
                         current_warnings=node.warnings,
                         common_metrics=self._common_metrics,
                     ),

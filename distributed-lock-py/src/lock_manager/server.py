@@ -15,7 +15,7 @@ from functools import partial
 
 from lock_manager import __version__
 from lock_manager.api.raft_view import raft_route
-from lock_manager.api.response_schemas import NodeMetrics, NodeStatus
+from lock_manager.api.response_schemas import Error, NodeMetrics, NodeStatus
 from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
@@ -363,6 +363,7 @@ class _Server:
             __version__,
             status_types=(NodeStatus,),
             metrics_types=(NodeMetrics,),
+            error_type=Error,
             warnings=config.token_warnings(config.http_addr),
             current_warnings=node.monitor.warnings,
             common_metrics=self._common_metrics,

@@ -42,7 +42,7 @@ class BackupHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
     Attributes:
         lock_name: The name of the lock. Example: "jobs"
-        client_id: The client that acquired the lock. Example: "worker-1"
+        client_id: The client that acquired the lock. Example: "job-7f3a"
         lock_type: The mode in which the lock is held.
         fencing_token: The token of the hold. Example: 42
         permits: The permits that it holds. Present only for a semaphore. Example: 1

@@ -28,7 +28,7 @@ class HolderSummary(msgspec.Struct, omit_defaults=True):
     """A holder of a lock.
 
     Attributes:
-        client_id: The client that acquired the lock. Example: "worker-1"
+        client_id: The client that acquired the lock. Example: "job-7f3a"
         lock_type: The mode in which the lock is held.
         fencing_token: The token of the hold. Example: 42
         expires_in_ms: The time until the lease expires. Omitted without a lease. Example: 8200

@@ -1,8 +1,9 @@
-"""The bodies of successful responses, from which the OpenAPI document is generated.
+"""The bodies of responses, from which the OpenAPI document is generated.
 
 Responses are built from these structs, so the order of the fields is their order in the JSON. The
 following structs only describe a response, and the contract tests compare the two:
 
+* `Error`, whose fields are the details of an `ApiError`.
 * `LockPage` and `WaitGraph`, which `listing.py` encodes incrementally.
 * `NodeMetrics`, whose values are a mapping that the Prometheus format and `/events` share.
 """
@@ -12,10 +13,35 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from lock_manager.core.locks.commands import LockType
+from lock_manager.core.locks.replies import HolderView
 from lock_manager.core.locks.views import Edge, LockView
+from lock_manager.vendor.nodekit.http import openapi
 from lock_manager.vendor.nodekit.lifecycle.facts import DirectoryStatus
+
+
+class Error(openapi.Error):
+    """The body of an error response. It may have further fields with details.
+
+    Attributes:
+        status: Why an acquire or a renewal has failed with 409.
+        lock_name: The lock that the error concerns. Example: "jobs"
+        holders: With the status `held`, the holders of the lock.
+        cycle: With the status `deadlock`, the clients that wait for each other. Example: ["a", "b"]
+        lost: With the status `lost`, the locks that the client no longer holds. Example: ["jobs"]
+        leader: In a redirect, the URL of the leader. Example: "http://127.0.0.1:8001"
+    """
+
+    status: (
+        Literal["held", "timeout", "deadlock", "withdrawn", "lost", "kind", "waiting"] | UnsetType
+    ) = UNSET
+    lock_name: str | UnsetType = UNSET
+    holders: list[HolderView] | UnsetType = UNSET
+    cycle: list[str] | UnsetType = UNSET
+    lost: list[str] | UnsetType = UNSET
+    leader: str | UnsetType = UNSET
 
 
 class Grant(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -46,7 +72,7 @@ class AcquiredLock(msgspec.Struct, kw_only=True, omit_defaults=True):
         fencing_token: The token to pass to the protected resource. Example: 42
         permits: The permits that the client holds. Present only for a semaphore. Example: 1
         limit: The total number of permits. Present only for a semaphore. Example: 3
-        client_id: The client that holds the locks. Example: "worker-1"
+        client_id: The client that holds the locks. Example: "job-7f3a"
         expires_in_ms: The time until the first lease expires, or null without a lease.
             Example: 10000
     """
@@ -68,7 +94,7 @@ class AcquiredLocks(msgspec.Struct, kw_only=True):
         status: Always `acquired`.
         locks: The locks, in the order of the request.
         fencing_token: The highest token among the locks. Example: 42
-        client_id: The client that holds the locks. Example: "worker-1"
+        client_id: The client that holds the locks. Example: "job-7f3a"
         expires_in_ms: The time until the first lease expires, or null without a lease.
             Example: 10000
     """
@@ -86,7 +112,7 @@ class ReleaseResult(msgspec.Struct):
     Attributes:
         status: Always `released`.
         lock_name: The name of the lock. Example: "jobs"
-        client_id: The client that held the lock. Example: "worker-1"
+        client_id: The client that held the lock. Example: "job-7f3a"
     """
 
     status: Literal["released"]

@@ -105,7 +105,7 @@ def routes(
                 AcquiredLock,
                 AcquiredLocks,
             ),
-            body_example={"client_id": "worker-1", "lock_name": "jobs", "ttl_ms": 60_000},
+            body_example={"client_id": "job-7f3a", "lock_name": "jobs", "ttl_ms": 60_000},
             responses=_with_common_responses(
                 {
                     409: "The lock is held or in use as another kind, the wait timed out, was "

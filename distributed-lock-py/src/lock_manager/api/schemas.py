@@ -60,7 +60,8 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /acquire`. It must contain either `lock_name` or `locks`.
 
     Attributes:
-        client_id: The client that will hold the lock. Example: "worker-1"
+        client_id: Callers that share a `client_id` do not exclude each other, because the ID is the
+            holder. Use a new ID for each unit of work. Example: "job-7f3a"
         lock_name: The name of the lock. Example: "jobs"
         lock_type: The mode in which to hold the lock.
         permits: For a semaphore, the number of permits to take. The default is 1. Example: 1
@@ -77,7 +78,9 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         min_hold_ms: How long after the grant the lock stays unavailable, even if it is released or
             its lease expires. Example: 60000
         holding: The tokens of the locks that the caller keeps while it waits, by lock name. By
-            default, deadlock detection assumes that it keeps all locks of the client. Example:
+            default, and for a conversion, deadlock detection assumes that it keeps all locks of the
+            client. A library that serializes its own callers under one ID must send this field,
+            even as `{}`, or else their waits can be reported as deadlocks. Example:
             {"accounts": 41}
     """
 
@@ -101,7 +104,7 @@ class WithdrawBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /withdraw`.
 
     Attributes:
-        client_id: The client that sent the acquire. Example: "worker-1"
+        client_id: The client that sent the acquire. Example: "job-7f3a"
         request_id: The `request_id` of the acquire. Example: "request-3"
     """
 
@@ -114,7 +117,7 @@ class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         lock_name: The name of the lock. Example: "jobs"
-        client_id: The client that holds the lock. Example: "worker-1"
+        client_id: The client that holds the lock. Example: "job-7f3a"
         fencing_token: The token of the hold. It keeps a delayed request from releasing a newer
             hold. Example: 42
         request_id: An idempotency key. For 10 minutes, a retry with the same key receives the
@@ -134,7 +137,7 @@ class ReleaseAllBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /release_all`.
 
     Attributes:
-        client_id: The client whose locks are released. Example: "worker-1"
+        client_id: The client whose locks are released. Example: "job-7f3a"
     """
 
     client_id: Name
@@ -144,7 +147,7 @@ class KeepaliveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /keepalive`.
 
     Attributes:
-        client_id: The client whose leases are renewed. Example: "worker-1"
+        client_id: The client whose leases are renewed. Example: "job-7f3a"
         ttl_ms: The new duration of the leases. By default, each keeps its own. Example: 10000
         fencing_tokens: The tokens by lock name. If given, only these holds are renewed and checked,
             and every loss is reported, whatever its cause and age. Example: {"jobs": 42}
@@ -161,7 +164,7 @@ class ForceReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         lock_name: The name of the lock. Example: "jobs"
         reason: The reason, which the leader logs. Example: "its host is down"
-        client_id: The holder to release. By default, all holders are released. Example: "worker-1"
+        client_id: The holder to release. By default, all holders are released. Example: "job-7f3a"
     """
 
     lock_name: Name

@@ -17,7 +17,7 @@ class HolderView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A holder as shown to clients.
 
     Attributes:
-        client_id: The client that acquired the lock. Example: "worker-1"
+        client_id: The client that acquired the lock. Example: "job-7f3a"
         lock_type: The mode in which the lock is held.
         fencing_token: The token of the hold. Example: 42
         expires_in_ms: The time until the lease expires, or null without a lease. For a released

@@ -20,7 +20,7 @@ class WaiterView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A waiter as shown to clients.
 
     Attributes:
-        client_id: The waiting client. Example: "worker-2"
+        client_id: The waiting client. Example: "job-c41e"
         lock_type: The mode that it has requested.
         position: Its place in the queue, starting at 1. Example: 1
         waiting_ms: How long it has been waiting. Example: 1500
@@ -71,8 +71,8 @@ class Edge(msgspec.Struct, frozen=True, gc=False):
     """An edge of the wait-for graph.
 
     Attributes:
-        waiter: The waiting client. Example: "worker-2"
-        blocker: A client that holds the lock or is queued ahead of the waiter. Example: "worker-1"
+        waiter: The waiting client. Example: "job-c41e"
+        blocker: A client that holds the lock or is queued ahead of the waiter. Example: "job-7f3a"
         lock_name: The name of the lock. Example: "jobs"
     """
 

@@ -1,0 +1,122 @@
+// Hold a lock over HTTP, in a language that has no client. This needs Node.js 20 or newer.
+//
+//     lock-manager dev                       # in one terminal
+//     node recipes/with_lock.mjs             # in several others
+//
+// List all nodes in LOCK_MANAGER_URL, separated by commas. In your own program:
+//
+//     await withLock("order:42", async ({ fencingToken, signal }) => { ... });
+//
+// Pass `fencingToken` to the resource that the lock protects, and stop when `signal` is aborted.
+// Renewals run on the event loop, so the lock is lost if the work blocks that loop for the lease.
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { pathToFileURL } from "node:url";
+
+const LEASE_MS = 10_000;
+const RENEWAL_INTERVAL_MS = 2_000;
+const RESPONSE_TIMEOUT_MS = 2_000;
+const RETRY_PAUSE_MS = 100;
+// Only a timeout reveals a frozen node, so each wait is short. The caller then queues again.
+const MAX_WAIT_MS = 3_000;
+
+const urls = (process.env.LOCK_MANAGER_URL ?? "http://127.0.0.1:8000").split(",");
+const token = process.env.LOCK_MANAGER_TOKEN;
+// With X-Forward, any node serves the request. `fetch` would drop the token in a redirect.
+const headers = { "X-Forward": "true", ...(token && { Authorization: `Bearer ${token}` }) };
+
+/** Send a request to one node after another, until it is decided or `signal` is aborted. */
+async function post(path, fields, signal) {
+  const body = JSON.stringify(fields);
+  while (true) {
+    const url = urls[0];
+    const timeout = AbortSignal.timeout(RESPONSE_TIMEOUT_MS + (fields.wait_ms ?? 0));
+    const { status, text } = await fetch(url + path, { method: "POST", headers, body, signal: timeout })
+      .then(async (response) => ({ status: response.status, text: await response.text() }))
+      .catch((error) => ({ status: 503, text: error.message }));
+    if (status === 200 || status === 409) return JSON.parse(text);
+    if (status < 500 || signal.aborted) throw new Error(`${url}${path} failed: ${text}`);
+    if (url === urls[0]) urls.push(urls.shift()); // Another caller may have moved on already.
+    await sleep(RETRY_PAUSE_MS);
+  }
+}
+
+/** Wait for the lock, and return its fencing token. `holder` keeps the ID of the last request. */
+async function acquire(lock_name, holder, waitMs) {
+  const deadline = performance.now() + waitMs;
+  const outage = AbortSignal.timeout(waitMs + LEASE_MS);
+  let response;
+  do {
+    holder.request_id = randomUUID(); // A retry with the same ID is applied at most once.
+    const wait_ms = Math.ceil(Math.max(0, Math.min(MAX_WAIT_MS, deadline - performance.now())));
+    response = await post("/acquire", { ...holder, lock_name, ttl_ms: LEASE_MS, wait_ms }, outage);
+    if (response.status === "acquired") return response.fencing_token;
+  } while (["timeout", "lost"].includes(response.status) && performance.now() < deadline);
+  throw new Error(`cannot acquire ${lock_name}: ${response.error}`);
+}
+
+/** Run `work` while renewing the lease. Throw if the lock may have been lost. */
+async function runWithLease(lock_name, client_id, fencingToken, work) {
+  const ended = new AbortController();
+  const { signal } = ended;
+  const lose = (cause) => ended.abort(new Error(`lost the lock ${lock_name}`, { cause }));
+  let expiry = performance.now() + LEASE_MS;
+  let expiryTimer = setTimeout(lose, LEASE_MS);
+
+  async function renew() {
+    const sent = performance.now(); // The new lease starts no earlier than this.
+    const fields = { client_id, fencing_tokens: { [lock_name]: fencingToken } };
+    if ((await post("/keepalive", fields, signal)).status !== "renewed") lose();
+    signal.throwIfAborted();
+    expiry = sent + LEASE_MS;
+    clearTimeout(expiryTimer);
+    expiryTimer = setTimeout(lose, expiry - performance.now());
+  }
+
+  async function keepRenewing() {
+    while (true) {
+      await sleep(RENEWAL_INTERVAL_MS, null, { signal });
+      await renew();
+    }
+  }
+
+  try {
+    await renew(); // The grant's response may have been delayed for most of the lease.
+    keepRenewing().catch(lose);
+    const result = await work({ fencingToken, signal });
+    if (performance.now() >= expiry) lose(); // Work that blocks the loop also delays the timer.
+    signal.throwIfAborted();
+    return result;
+  } finally {
+    clearTimeout(expiryTimer);
+    ended.abort();
+  }
+}
+
+/** Call `work` while holding an exclusive lock, and return its result. */
+export async function withLock(lock_name, work, { waitMs = 30_000 } = {}) {
+  // Callers that share a client ID do not exclude each other, so each hold gets a new one.
+  const client_id = randomUUID();
+  const holder = { client_id };
+  let fencing_token;
+  try {
+    fencing_token = await acquire(lock_name, holder, waitMs);
+    return await runWithLease(lock_name, client_id, fencing_token, work);
+  } finally {
+    // An acquire without a response may still be granted, unless it is withdrawn.
+    const [path, fields] = fencing_token
+      ? ["/release", { lock_name, client_id, fencing_token }]
+      : ["/withdraw", holder];
+    await post(path, fields, AbortSignal.timeout(LEASE_MS)).catch((error) =>
+      console.error(`${lock_name} may stay held until its lease expires: ${error.message}`),
+    );
+  }
+}
+
+if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {
+  await withLock("report", async ({ fencingToken, signal }) => {
+    console.log("working with fencing token", fencingToken);
+    await sleep(3_000, null, { signal });
+  });
+}
