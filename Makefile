@@ -69,6 +69,7 @@ types: $(LINT_READY) ## Type-check the packages, each main.py and the scripts wi
 	set -e; for directory in $(MAIN_DIRECTORIES); do (cd $$directory && $(MYPY) main.py); done
 	MYPYPATH=queue-py/tests $(MYPY) */tests/*_support/*invariants.py
 	cd scripts && MYPYPATH=. $(MYPY) *.py
+	MYPYPATH=recipes/shop $(MYPY) recipes/shop/*.py
 	MYPYPATH=docs/site $(MYPY) docs/site/*.py
 
 layers: $(LINT_READY) ## Check the import rules: layers, pure cores and independent services.

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
-from scripts.tests.manual_pages import python_program, shell_lines
+from scripts.tests.manual_pages import matches_example, python_program, shell_commands, shell_lines
 from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT
 
@@ -17,6 +17,19 @@ pytestmark = [*CHECKOUT_MARKS, pytest.mark.full]
 def checkout(tmp_path_factory):
     with temporary_checkout(tmp_path_factory.mktemp("pages") / "checkout") as checkout:
         yield checkout
+
+
+def test_shop_runs_on_the_started_clusters(tmp_path):
+    (run, _), *requests = shell_commands("recipes/README.md", "Run the example shop")
+    with temporary_checkout(tmp_path / "checkout") as checkout:
+        assert "Start all four clusters" in checkout.shell(f"{run.strip()} 2>&1", exit_code=1)
+        checkout.shell("./scripts/start.sh")
+        with checkout.background(f"exec {run.strip()} 2>&1") as shop:
+            assert any("Running on" in line for line in shop.stdout)
+            for command, expected in requests:
+                assert matches_example(checkout.shell(command), expected)
+            assert any("shipped order" in line for line in shop.stdout)
+        assert shop.returncode == 0
 
 
 def test_readme_scripts_and_lock_example(checkout):
