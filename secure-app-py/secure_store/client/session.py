@@ -289,8 +289,10 @@ class Session:
             started_s, limit_s = now(), min(wait_s, remaining_s)
             # Once the outage is known, each read tries the primary only once.
             retry_s = 0 if is_fallback or self._is_falling_back else math.inf
+            # Waiting behind this client's other calls does not show that the primary is down.
+            limits = Limits(limit_s, retry_s, queue_s=remaining_s - limit_s)
             try:
-                response = await self._group.send(request, Limits(limit_s, retry_s))
+                response = await self._group.send(request, limits)
                 break
             except errors.UnavailableError as e:
                 error = e
@@ -299,7 +301,7 @@ class Session:
             elapsed_s = now() - started_s
             if elapsed_s >= limit_s:
                 wait_s *= 2  # The nodes may be slow rather than silent.
-            # Time beyond the limit passed while this process was blocked, so it does not count.
+            # Time beyond the limit was the client's own delay, so it does not count.
             remaining_s -= min(elapsed_s, limit_s)
             survivor_url = _find_node_without_primary(error)
             if survivor_url is not None and not is_fallback and self._degraded_at_s is None:

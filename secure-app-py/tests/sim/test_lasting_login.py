@@ -32,7 +32,7 @@ async def logged_in(pair, **options):
 
 async def count_logins(pair):
     await asyncio.sleep(0.11)  # Every entry is written within 0.1 s.
-    return sum(entry["action"] in ("login", "log_in") for entry in pair.audit_entries(pair.a))
+    return sum(entry["action"] == "login" for entry in pair.audit_entries(pair.a))
 
 
 async def revoke_tokens(pair):
