@@ -12,6 +12,7 @@ import asyncio
 import inspect
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
@@ -25,7 +26,7 @@ _STOP_SIGNALS: Final = frozenset(
 """SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
 
 
-class SigtermRecorder:
+class _SigtermRecorder:
     """A handler of SIGTERM that records the signal, and then calls the application's handler."""
 
     has_received = False  # Shared by all instances, because the handler may uninstall itself.
@@ -34,8 +35,16 @@ class SigtermRecorder:
         self._handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        SigtermRecorder.has_received = True
+        _SigtermRecorder.has_received = True
         self._handler(number, frame)
+
+
+def record_sigterm() -> None:
+    """Wrap the current handler of SIGTERM. This has no effect outside the main thread."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if callable(handler) and not isinstance(handler, _SigtermRecorder):
+        with suppress(ValueError):
+            signal.signal(signal.SIGTERM, _SigtermRecorder(handler))
 
 
 def is_interruption(error: BaseException) -> bool:
@@ -47,7 +56,7 @@ def is_interruption(error: BaseException) -> bool:
     return (
         isinstance(error, asyncio.CancelledError | GeneratorExit)
         or type(error).__name__ == "GreenletExit"  # The cancellation of gevent and eventlet.
-        or SigtermRecorder.has_received
+        or _SigtermRecorder.has_received
         or _is_caused_by_signal(error)
     )
 

@@ -28,7 +28,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
-from message_queue.client._interruptions import SigtermRecorder
+from message_queue.client._interruptions import record_sigterm
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
@@ -123,6 +123,7 @@ class LeaseKeeper:
         _active_keepers.add(self)
         Pending(shared_loop(), self.run()).start()
         install_sigterm_handler()
+        record_sigterm()
 
     def expect_lease(self, visibility_ms: int) -> None:
         """Poll often enough to extend leases that last `visibility_ms`."""
@@ -285,15 +286,11 @@ forking.after_fork(_active_keepers.clear)
 def install_sigterm_handler() -> None:
     """Arrange for held messages to be released when SIGTERM terminates the process.
 
-    If the application has its own handler, that one still decides what the signal does. This
-    function has no effect outside the main thread.
+    This does nothing if the application has its own handler, or outside the main thread.
     """
-    handler = signal.getsignal(signal.SIGTERM)
-    if handler is signal.SIG_DFL:
-        handler = _on_sigterm
-    if callable(handler) and not isinstance(handler, SigtermRecorder):
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         with suppress(ValueError):  # Raised outside the main thread.
-            signal.signal(signal.SIGTERM, SigtermRecorder(handler))
+            signal.signal(signal.SIGTERM, _on_sigterm)
 
 
 def _on_sigterm(signal_number: int, _: object) -> None:
