@@ -18,6 +18,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 import aiohttp
@@ -27,6 +28,7 @@ from ..config.nat import NO_NAT, Nat
 from ..http.errors import JSON, ApiError, Headers
 from ..http.request import Request
 from ..system.tasks import BackgroundTasks
+from .connection_turns import ConnectionTurns, create_tracing
 from .resolver import LazySession
 
 log = logging.getLogger(__name__)
@@ -62,6 +64,7 @@ class _Target:
 
     def __init__(self, now_s: float) -> None:
         self.last_response_s = now_s
+        self.turns = ConnectionTurns()
         # One timeout without a deadline for each request. Setting its deadline fails the request.
         self.timeouts: set[asyncio.Timeout] = set()
 
@@ -87,7 +90,11 @@ class Forwarder:
         # With a connection limit, waiting requests could block the one that they wait for.
         # The short idle timeout lets the pool shrink after a burst.
         self._session = LazySession(
-            client_ssl, limit=0, idle_timeout_s=2, timeout=aiohttp.ClientTimeout()
+            client_ssl,
+            limit=0,
+            idle_timeout_s=2,
+            timeout=aiohttp.ClientTimeout(),
+            trace_configs=[create_tracing()],
         )
         self._targets: dict[str, _Target] = {}  # By URL.
         self._monitors = BackgroundTasks(
@@ -120,7 +127,8 @@ class Forwarder:
             async with asyncio.timeout(None) as timeout:
                 target.timeouts.add(timeout)
                 try:
-                    response = await self._send(request, url, headers)
+                    with await target.turns.take() as turn:
+                        response = await self._send(request, url, headers, turn)
                 finally:
                     target.timeouts.discard(timeout)
         except (aiohttp.ClientError, OSError) as exc:
@@ -136,7 +144,9 @@ class Forwarder:
             raise ApiError(503, "Another node decides now", headers=_RETRY_SOON, definite=True)
         request.respond(response.body, response.status, response.headers, response.content_type)
 
-    async def _send(self, request: Request, url: str, headers: dict[str, str]) -> _Response:
+    async def _send(
+        self, request: Request, url: str, headers: dict[str, str], turn: ExitStack
+    ) -> _Response:
         if request.body:
             headers["Content-Type"] = JSON  # The server has already converted the body to UTF-8.
         async with self._session.get().request(
@@ -147,6 +157,7 @@ class Forwarder:
             data=request.body or None,
             headers=headers,
             allow_redirects=False,
+            trace_request_ctx={"turn": turn},
         ) as response:
             relayed_headers = [
                 (name, value)

@@ -5,17 +5,30 @@ from contextlib import AsyncExitStack
 from unittest.mock import Mock
 
 import pytest
-from aiohttp import web
+from aiohttp import TCPConnector, web
 from aiohttp.test_utils import RawTestServer
 
+from nodekit.peers.connection_turns import MAX_HANDSHAKES
 from nodekit.peers.forwarding import Forwarder
 
 BURST_SIZE = 12
 
 
 @pytest.mark.full
-async def test_light_traffic_does_not_keep_the_connections_of_a_burst():
+async def test_burst_connects_gradually_and_light_traffic_frees_its_connections(monkeypatch):
     burst, transports, statuses = asyncio.Barrier(BURST_SIZE), [], []
+
+    connecting, counts = set(), []
+
+    async def count_and_connect(connector, request, *args, connect=TCPConnector.connect, **kwargs):
+        if request.url.path == "/burst":
+            connecting.add(request)
+            counts.append(len(connecting))
+        connection = await connect(connector, request, *args, **kwargs)
+        connecting.discard(request)
+        return connection
+
+    monkeypatch.setattr(TCPConnector, "connect", count_and_connect)
 
     async def serve(request):
         if request.path != "/healthz":
@@ -43,6 +56,7 @@ async def test_light_traffic_does_not_keep_the_connections_of_a_burst():
         for _ in range(BURST_SIZE):
             await asyncio.sleep(0.5)  # The pace of the traffic. A longer pause closes more.
             await forward("/light")
+        assert max(counts) == MAX_HANDSHAKES
         assert statuses == [200] * 2 * BURST_SIZE
         assert len(set(transports[:BURST_SIZE])) == BURST_SIZE
         assert sum(not each.is_closing() for each in set(transports)) <= BURST_SIZE // 2

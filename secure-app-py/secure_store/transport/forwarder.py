@@ -3,10 +3,6 @@
 The primary must present a pinned certificate before it receives the caller's token. The replication
 link serves as the failure detector: when it goes down, the node aborts all forwarded requests.
 A request has no timeout of its own, because the primary's work grows with the size of the value.
-
-Only a few requests obtain a connection at a time, because a burst of TLS handshakes would delay the
-link's heartbeats. The others wait, and mostly reuse the connections that have become free. A limit
-on open connections would instead let watches and slow logins block all other requests.
 """
 
 from __future__ import annotations
@@ -14,16 +10,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
-from types import SimpleNamespace
 
 import aiohttp
 from yarl import URL
 
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.peers.connection_turns import ConnectionTurns, create_tracing
 from secure_store.vendor.nodekit.peers.resolver import LazySession
 
-MAX_HANDSHAKES = 4
 CONNECT_TIMEOUT_S = 5.0
 QUEUE_TIMEOUT_S = 30.0  # The longest wait for a turn to obtain a connection.
 SLICE_BYTES = 256 << 10  # A large body is encrypted in slices, so that other requests get a turn.
@@ -36,16 +31,13 @@ class Forwarder:
         self._tls = tls
         self._primary_url = primary_url
         self._is_stopped = False
-        self._turns = asyncio.Semaphore(MAX_HANDSHAKES)
-        tracing = aiohttp.TraceConfig()
-        tracing.on_connection_create_end.append(_end_turn)
-        tracing.on_connection_reuseconn.append(_end_turn)
+        self._turns = ConnectionTurns()
         # A shorter idle timeout would make recurring bursts repeat their TLS handshakes.
         self._session = LazySession(
             limit=0,  # The server's own connection limit bounds the number of forwarded requests.
             timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
-            trace_configs=[tracing],
+            trace_configs=[create_tracing()],
         )
         self._in_flight: set[asyncio.Timeout] = set()
 
@@ -66,8 +58,7 @@ class Forwarder:
             async with abort:
                 self._in_flight.add(abort)
                 async with asyncio.timeout(QUEUE_TIMEOUT_S):
-                    await self._turns.acquire()
-                turn.callback(self._turns.release)
+                    turn = await self._turns.take()
                 is_queued = False
                 async with self._session.get().request(
                     method,
@@ -98,11 +89,6 @@ class Forwarder:
         """Close the HTTP session."""
         self._is_stopped = True
         await self._session.close()
-
-
-async def _end_turn(_session: aiohttp.ClientSession, trace: SimpleNamespace, _: object) -> None:
-    """Let the next request obtain a connection, now that this request has one."""
-    trace.trace_request_ctx["turn"].close()
 
 
 async def _send_once(

@@ -10,9 +10,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from secure_store.transport.forwarder import MAX_HANDSHAKES, Forwarder
+from secure_store.transport.forwarder import Forwarder
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.peers.connection_turns import MAX_HANDSHAKES
 
 
 async def test_replica_waits_while_its_link_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
