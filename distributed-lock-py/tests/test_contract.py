@@ -59,3 +59,16 @@ async def test_common_contract(check, target):
 @pytest.mark.parametrize("check", contract.STARTUP, ids=contract.name)
 async def test_start_and_stop(check, tmp_path):
     await check(SERVICE, tmp_path)
+
+
+@pytest.mark.cluster
+async def test_openapi_describes_the_fields_of_a_refusal(target):
+    async with target.cluster.client(0, {"X-Forward": "true"}) as client:
+        schema = (await client.get("/openapi.json")).json["components"]["schemas"]["Error"]
+        for client_id in ("ann", "bob"):
+            body = {"lock_name": "typed", "client_id": client_id, "wait_ms": 0}
+            held = await client.post("/acquire", body)
+        lost = await client.post("/keepalive", {"client_id": "bob", "fencing_tokens": {"typed": 1}})
+    assert {*held.json, "lost", "cycle"} <= set(schema["properties"])
+    assert {held.json["status"], lost.json["status"]} <= set(schema["properties"]["status"]["enum"])
+    assert schema["required"] == ["error"]
