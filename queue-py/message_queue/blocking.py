@@ -41,8 +41,7 @@ from message_queue.client import (
     WrongService,
     tracing,
 )
-from message_queue.client._interruptions import record_sigterm
-from message_queue.client.leases import install_sigterm_handler
+from message_queue.client.leases import install_sigterm_handler, record_stop_signals
 from message_queue.client.message import delivery_of
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.background import Pending, shared_loop
@@ -145,7 +144,7 @@ def _wrap_consume(
         self: QueueClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[Message, None, None]:
         pid, self._has_consumed = None, True
-        record_sigterm()
+        record_stop_signals()
         while pid != os.getpid():
             pid = os.getpid()
             with closing(subscribe(self, *args, **kwargs)) as messages:

@@ -153,8 +153,8 @@ async def start_node(
                 return 0
             if flags := bootstrap.corrected_flags(config, assignment.ring, assignment.position):
                 log.warning(
-                    "the stored ring overrides this node's flags, with which the node could not "
-                    "be repaired after the loss of its disk. Start it with %s",
+                    "this node's flags differ from the stored ring, so they would prevent a repair "
+                    "after the loss of its disk. Start it with %s",
                     flags,
                 )
             config = replace(config, position=assignment.position)

@@ -20,7 +20,7 @@ five minutes, so a much later retry could store a message twice."""
 
 
 class Ticker:
-    """A timer that records the stalls by which it was late.
+    """A timer that measures stalls by how late its ticks are.
 
     Args:
         on_tick: Receives the time since `start`, including any stall.

@@ -3,7 +3,7 @@
 Both can end with `SystemExit` and any exit code, so the client checks where the exception was
 raised. Python runs a signal handler on top of the interrupted code, which puts the handler into the
 traceback. A handler that only sets a flag leaves no such trace, so the client also records whether
-SIGTERM has arrived. It cannot do that for SIGINT, whose handler asyncio compares by identity.
+SIGTERM or SIGINT has arrived.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import asyncio
 import inspect
 import signal
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
@@ -26,8 +25,8 @@ _STOP_SIGNALS: Final = frozenset(
 """SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
 
 
-class _SigtermRecorder:
-    """A handler of SIGTERM that records the signal, and then calls the application's handler."""
+class SignalRecorder:
+    """A signal handler that records the signal, and then calls the application's handler."""
 
     has_received = False  # Shared by all instances, because the handler may uninstall itself.
 
@@ -35,16 +34,8 @@ class _SigtermRecorder:
         self._handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        _SigtermRecorder.has_received = True
+        SignalRecorder.has_received = True
         self._handler(number, frame)
-
-
-def record_sigterm() -> None:
-    """Wrap the current handler of SIGTERM. This has no effect outside the main thread."""
-    handler = signal.getsignal(signal.SIGTERM)
-    if callable(handler) and not isinstance(handler, _SigtermRecorder):
-        with suppress(ValueError):
-            signal.signal(signal.SIGTERM, _SigtermRecorder(handler))
 
 
 def is_interruption(error: BaseException) -> bool:
@@ -56,7 +47,7 @@ def is_interruption(error: BaseException) -> bool:
     return (
         isinstance(error, asyncio.CancelledError | GeneratorExit)
         or type(error).__name__ == "GreenletExit"  # The cancellation of gevent and eventlet.
-        or _SigtermRecorder.has_received
+        or SignalRecorder.has_received
         or _is_caused_by_signal(error)
     )
 

@@ -64,7 +64,7 @@ class _Line:
         self.obstacle: Reply | QueueError | None = None
         """The failure of the last attempt, if any later call would have failed in the same way."""
         self.first_arrived: int | None = None
-        """The queue's count of arrivals in the first rejection that had one."""
+        """The first `arrived` count in a 429. It changes when the queue accepts any message."""
 
 
 class Producer:

@@ -172,7 +172,8 @@ class Delivery:
 
         A message that disappears after its lease has ended may have been acked by another consumer.
         """
-        # The response is 409 until the removal has committed. With a detail, it reports a move.
+        # A removal that has not committed yet causes this 409. If the response has a `detail`, the
+        # message is being moved to another queue instead.
         is_gone = reply.status == 404 or (
             reply.body.get("error") == "Message is being settled" and "detail" not in reply.body
         )

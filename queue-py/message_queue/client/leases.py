@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import inspect
 import logging
 import signal
 from collections import deque
@@ -28,7 +29,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
-from message_queue.client._interruptions import record_sigterm
+from message_queue.client._interruptions import SignalRecorder
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
@@ -123,7 +124,7 @@ class LeaseKeeper:
         _active_keepers.add(self)
         Pending(shared_loop(), self.run()).start()
         install_sigterm_handler()
-        record_sigterm()
+        record_stop_signals()
 
     def expect_lease(self, visibility_ms: int) -> None:
         """Poll often enough to extend leases that last `visibility_ms`."""
@@ -291,6 +292,19 @@ def install_sigterm_handler() -> None:
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         with suppress(ValueError):  # Raised outside the main thread.
             signal.signal(signal.SIGTERM, _on_sigterm)
+
+
+def record_stop_signals() -> None:
+    """Wrap the application's handlers of SIGTERM and SIGINT, if called in the main thread."""
+    with suppress(ValueError):  # Raised outside the main thread.
+        handler = signal.getsignal(signal.SIGTERM)
+        # gevent can replace `_on_sigterm` with a handler in C, which `getsignal` does not report.
+        if callable(handler) and handler is not _on_sigterm and type(handler) is not SignalRecorder:
+            signal.signal(signal.SIGTERM, SignalRecorder(handler))
+        handler = signal.getsignal(signal.SIGINT)
+        # This excludes the default handler and that of `asyncio.run`, which compares by identity.
+        if inspect.isfunction(handler) or inspect.ismethod(handler):
+            signal.signal(signal.SIGINT, SignalRecorder(handler))
 
 
 def _on_sigterm(signal_number: int, _: object) -> None:

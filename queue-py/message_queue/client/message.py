@@ -33,13 +33,15 @@ class Message(AsyncOnly):
 
     If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
     message returns to the queue without counting as a failed attempt. A `sys.exit` in the job
-    itself does count, and so does one in a handler of SIGALRM or SIGABRT, which enforce time
-    limits. If another task calls `sys.exit`, asyncio cancels the block, which does not count. To
-    make such an exit count, start the job's tasks in a `TaskGroup` instead of with `gather`.
+    itself counts as a failure. So does an exit from a handler of SIGALRM or SIGABRT, because those
+    signals enforce time limits.
 
-    After SIGTERM, the job's own exit does not count either, provided that the main thread has
-    called `consume` after installing its handler. In other cases where a handler only sets a flag,
-    call `give_back` before the exit.
+    If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
+    job's child tasks in a `TaskGroup`, which raises their exit inside the block.
+
+    A handler of SIGTERM or SIGINT may set a flag that makes the job exit. That exit is not counted
+    if the main thread installed the handler and then called `consume`. In other threads, and for
+    other signals, call `give_back` before the exit.
     """
 
     def __init__(self, delivery: Delivery) -> None:

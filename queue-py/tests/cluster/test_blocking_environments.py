@@ -212,6 +212,18 @@ async def main():
 
 asyncio.run(main())
 """
+GEVENT_HANDLER = """
+import gevent, gevent.event
+
+stopping = gevent.event.Event()
+handler = gevent.signal_handler(signal.SIGTERM, stopping.set)
+client.produce(queue, 0)
+for message in client.consume(queue):
+    with message:
+        os.kill(os.getpid(), signal.SIGTERM)
+        assert stopping.wait(60)
+    break
+"""
 SIGTERM_FROM_OUTSIDE = "os.system(f'(sleep 0.1; kill {os.getpid()}) &')"
 EXITS = {
     "job": (BLOCKING_JOB.format("sys.exit(1)"), "", 2),
@@ -225,6 +237,12 @@ EXITS = {
         for name, program in (("flag", BLOCKING_JOB), ("async-flag", ASYNCIO_JOB))
         for job in ["signal.raise_signal(signal.SIGTERM); sys.exit(1)"]
     },
+    "sigint-flag": (
+        "signal.signal(signal.SIGINT, lambda *_: None)"
+        + BLOCKING_JOB.format("signal.raise_signal(signal.SIGINT); sys.exit(1)"),
+        "",
+        1,
+    ),
     "async-job": (ASYNCIO_JOB.format("sys.exit(1)"), "", 2),
     "async-thread": (ASYNCIO_JOB.format("await asyncio.to_thread(sys.exit, 1)"), "", 2),
     "async-handler": (ASYNCIO_JOB.format("signal.raise_signal(signal.SIGTERM)"), "", 1),
@@ -323,3 +341,8 @@ async def test_exit_counts_as_an_attempt_unless_a_signal_caused_it(
     async with cluster.client(0) as client:
         messages = (await get(client, f"/consume?queue={queue}&max=2")).json["messages"]
     assert [message["attempt"] for message in messages] == [next_attempt, 1]
+
+
+async def test_consume_keeps_a_signal_handler_of_gevent(cluster: Cluster) -> None:
+    assert await run(cluster, "graceful", GEVENT_HANDLER) == 0
+    assert await counts(cluster, "graceful") == (0, 0)

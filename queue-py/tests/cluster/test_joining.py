@@ -168,11 +168,11 @@ async def test_remedy_for_an_extended_peer_list_works_as_printed(
         await wait_for_members(cluster, index, 3, {0, 1, 2, 3})
         node, view = cluster.nodes[index], cluster.views[index]
         command = [arg for arg in node.argv if not arg.startswith(("--peers", "--join"))]
-        assert "overrides this node's flags" not in node.output()
+        assert "flags differ from the stored ring" not in node.output()
         await node.terminate()
         node.argv = [*command, f"--peers={','.join(view.real_addresses())}"]
         node.start()
-        await node.wait_log("overrides this node's flags")
+        await node.wait_log("flags differ from the stored ring")
         await cluster.ready(index)
 
         await node.terminate()

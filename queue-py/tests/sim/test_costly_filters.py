@@ -90,7 +90,7 @@ def test_costly_filter_delays_only_its_topic_and_keeps_the_order(
         await cluster.until(lambda: len(responses) == 4)
         assert sorted(json.loads(each.body)["copies"] for each in responses) == [0, 1, 1, 2]
         assert await numbers(cluster, "costly") == [1, 2, 3]
-        assert "the filter of costly is costly" in caplog.text
+        assert "starting with that of costly" in caplog.text
 
     run_script(tmp_path, script)
 
@@ -182,14 +182,14 @@ def test_line_is_limited_in_time_and_size(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("slow_matching")
-def test_warning_blames_none_of_several_equal_filters(
+def test_warning_reports_the_number_of_subscriptions(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         for queue in "abc":
             await cluster.call(Subscribe("t", queue, COSTLY))
         await cluster.call(publish(1, 1_500))
-        assert "3 filters together" in caplog.text
+        assert "its 3 subscriptions" in caplog.text
         assert "the filter of" not in caplog.text
 
     run_script(tmp_path, script, nodes=1)

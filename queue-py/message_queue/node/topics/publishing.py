@@ -37,8 +37,6 @@ PAUSE_S: Final = 0.003
 """The pause between two slices."""
 COSTLY_AFTER_S: Final = 1.0
 """The wait of a publish after which the leader logs a warning."""
-COSTLY_FACTOR: Final = 5
-"""The warning names a filter only if it costs this many times the median of the others."""
 MAX_MATCH_WAIT_S: Final = 50.0
 """The wait after which a publish is rejected. It is below the router's `LONG_TIMEOUT_S`."""
 _TOO_COSTLY: Final = definite_failure("Filters are too costly", "Simplify the topic's filters")
@@ -164,18 +162,11 @@ class Publisher:
         del self._lines[topic]
 
     def _report_costly(self, topic: str) -> None:
-        filtered = [each for each in self._topics.subscribers(topic) if each.filter is not None]
-        if not filtered:
-            return
-        *others, costliest = sorted(filtered, key=attrgetter("match_steps"))
-        if others and costliest.match_steps < COSTLY_FACTOR * others[len(others) // 2].match_steps:
+        if subscribers := self._topics.subscribers(topic):
+            costliest = max(subscribers, key=attrgetter("match_steps"))
             message = (
-                f"topic {topic}: its {len(filtered)} filters together delay its publishes. "
-                "Use fewer or simpler filters, or split the topic"
+                f"topic {topic}: matching its {len(subscribers)} subscriptions is costly for a "
+                "message, which delays the topic's publishes. Split the topic, or use fewer or "
+                f"simpler filters, starting with that of {costliest.queue}"
             )
-        else:
-            message = (
-                f"topic {topic}: the filter of {costliest.queue} is costly for a message, "
-                "which delays the topic's publishes. Simplify the filter"
-            )
-        self._rate_limiter.log(log, message)
+            self._rate_limiter.log(log, message)
