@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,6 +26,12 @@ SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the va
 def expand_path(path: str | Path) -> Path:
     """Expand a leading `~`, which shells leave alone in an argument such as `--out=~/a`."""
     return Path(os.path.expanduser(path))
+
+
+def describe_secret_file(name: str) -> str:
+    """Return a file's name for an error message, unless the name may be the secret itself."""
+    looks_like_path = re.search(r"^[~.]*/|\\|\.[a-z]{2,6}$", name)
+    return name if looks_like_path or os.path.exists(expand_path(name)) else "<hidden>"
 
 
 def echo(text: str) -> None:

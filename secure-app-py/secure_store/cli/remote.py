@@ -16,7 +16,7 @@ from typing import TypeVar
 import click
 import msgspec
 
-from secure_store.cli.common import TOKEN_VARIABLE, expand_path
+from secure_store.cli.common import TOKEN_VARIABLE, describe_secret_file, expand_path
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator, option_group
 from secure_store.client import NewToken, SecureClient, SecureError
@@ -130,9 +130,7 @@ def read_token(path: str | None) -> str:
             token = _read_stdin_line() if path == "-" else encoding.read_stripped(expand_path(path))
         except (OSError, ValueError) as e:
             reason = getattr(e, "strerror", None) or e
-            # A name that is not a file's may be the token itself.
-            name = f" {path}:" if os.path.exists(expand_path(path)) else ""
-            raise ConfigError(f"--token_file:{name} {reason}") from None
+            raise ConfigError(f"--token_file: {describe_secret_file(path)}: {reason}") from None
         missing_message = f"--token_file: {path} contains no token"
     token = _unwrap_token(encoding.strip(token))
     if not token:

@@ -6,8 +6,6 @@ The rules are:
   one login. If the call that runs the login is canceled, another one takes over.
 * The nodes recognize the retry of a write only if it has the same token. All attempts of a request
   therefore use one token, and a write is sent with a new token only if it certainly had no effect.
-* A write logs in first if the token is about to expire, so that its retries remain possible. A read
-  does not, because the replica can serve it while no primary is available for a login.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LOGIN_INTERVAL_S = 1.0  # The shortest time between two repeated logins with the same JWT.
+LOGIN_INTERVAL_S = 1.0  # The pause after a login that was refused, or whose token never worked.
 MAX_LOGINS_PER_CALL = 10  # A call that is queued in a long burst can outlast several tokens.
 # Waiting calls poll, because they may run in different threads, greenlets or event loops.
 POLL_RANGE_S = (0.005, 0.2)
@@ -60,6 +58,7 @@ class FileLogin:
 
     Attributes:
         token: The token of the latest successful login.
+        accepted_token: The token of the latest successful call, or "" before the first one.
     """
 
     def __init__(
@@ -71,6 +70,7 @@ class FileLogin:
         timeout_s: float,
     ) -> None:
         self.token = first_token.token
+        self.accepted_token = ""
         self._file = file
         self._request_token = request_token
         self._sleep = sleep
@@ -78,22 +78,6 @@ class FileLogin:
         self._latest = _Attempt()
         # The call that is logging in, by fork generation. A lock could be inherited while held.
         self._runners: dict[int, object] = {}
-        self._replace_at_s = math.inf  # The Unix time from which a write logs in first.
-        self.set_expiry(first_token.expires_ms)
-
-    def set_expiry(self, expires_ms: int | None) -> None:
-        """Record when the current token expires, after a login or a renewal."""
-        expires_s = (expires_ms or math.inf) / 1000
-        margin_s = min(self._timeout_s, (expires_s - time.time()) / 3)
-        # If a new token seems to have expired, the clocks differ too much to predict its expiry.
-        self._replace_at_s = expires_s - margin_s if margin_s > 0 else math.inf
-
-    async def replace_if_expiring(self) -> None:
-        """Log in if the token could expire during the retries of a write."""
-        token = self.token
-        if time.time() >= self._replace_at_s:
-            with suppress(Unauthenticated):  # The current token may still be valid.
-                await self.replace(token)
 
     async def replace(self, token: str) -> None:
         """Log in, unless another call replaces `token` first.
@@ -136,12 +120,12 @@ class FileLogin:
             if jwt == latest.jwt and pause_s > 0:
                 if latest.error is not None:
                     return latest
-                await self._sleep(pause_s)
+                if self.token != self.accepted_token:
+                    await self._sleep(pause_s)
             new_token = await self._request_token(jwt)
             check_token(new_token.token)
         except (SecureError, OSError, ValueError) as error:
             return _Attempt(jwt if isinstance(error, Refused) else "", time.monotonic(), error)
-        self.set_expiry(new_token.expires_ms)
         self.token = new_token.token
         log.debug("logged in again with %s", self._file)
         return _Attempt(jwt, time.monotonic())
@@ -168,12 +152,14 @@ class ClientToken(BearerToken):
             token = login.token
             pin = _pinned_token.set((self, token))
             try:
-                return await send()
+                result = await send()
+                login.accepted_token = token
+                return result
             except Unauthenticated as error:
                 if not (error.definite and logins_left):
                     raise
             finally:
-                with suppress(ValueError):  # The garbage collector closes a call in any context.
+                with suppress(ValueError):  # Garbage collection can run this in another context.
                     _pinned_token.reset(pin)
             logins_left -= 1
             if self.login is login:

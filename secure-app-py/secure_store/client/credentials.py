@@ -87,11 +87,11 @@ class CredentialMethods(ABC):
         With `jwt_file`, the login lasts until `revoke_self` or another login. Whenever the token
         has expired or was revoked, the client reads the file and logs in again, and its calls and
         watches continue. If that login fails, they raise `Unauthenticated` or `Unavailable`, and a
-        later call tries again. The client repeats a login with one JWT at most once per second.
+        later call tries again. The client sends a refused JWT at most once per second.
 
         Child tokens and idempotency keys belong to one token, and end with it. If a token ends
         while the outcome of a write is unknown, the write raises `Unauthenticated` with `definite`
-        set to false. To avoid that, a write logs in first if the token is about to expire.
+        set to false.
 
         With `jwt` or a pipe, call `renew_self` before the token expires, or log in again.
 
@@ -145,8 +145,6 @@ class CredentialMethods(ABC):
         body = _encode_body(**_durations(ttl=ttl))
         response = await self._mutate("POST", "/tokens/self/renew", body)
         expires_ms: int | None = response.body["expires_ms"]
-        if (login := self._session.login) is not None:
-            login.set_expiry(expires_ms)
         return expires_ms
 
     async def revoke_self(self) -> Written:

@@ -181,8 +181,6 @@ class Session:
         request = Request(method, path, safety, body, headers)
         if path in (_LOGIN_PATH, _RENEWAL_PATH):  # The queued calls need this token.
             request.lane = Lane.RENEWAL
-        elif (login := self.login) is not None:
-            await login.replace_if_expiring()
         if path == _LOGIN_PATH:  # Its 401 concerns the credentials, and not the client's token.
             return await self._write(request)
         return await self._token.call(partial(self._write, request))

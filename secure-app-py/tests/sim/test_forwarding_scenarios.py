@@ -169,6 +169,7 @@ async def test_disconnected_replica_does_not_call_a_new_token_invalid(pair: Simu
     ):
         assert (await pair.request(b, "GET", path, None, headers, token=token)).status == status
     assert (await pair.request(b, "GET", "/list", token="never-issued")).status == 401
+    assert sum("cannot validate the token" in str(entry) for entry in pair.audit_entries(b)) == 5
     trust = Trust(cert=[node.files / "pinned.crt" for node in pair.nodes])
     async with SecureClient(pair.urls[::-1], token, tls=trust) as store:
         assert (await store.get("k")).value == 1

@@ -35,6 +35,18 @@ async def count_logins(pair):
     return sum(entry["action"] == "login" for entry in pair.audit_entries(pair.a))
 
 
+def hold_logins(store, monkeypatch):
+    """Make the client's logins wait until the returned event is set."""
+    may_continue, request_token = asyncio.Event(), store._request_token
+
+    async def wait_and_request(**credentials):
+        await may_continue.wait()
+        return await request_token(**credentials)
+
+    monkeypatch.setattr(store, "_request_token", wait_and_request)
+    return may_continue
+
+
 async def revoke_tokens(pair):
     async with pair.client() as admin:
         await admin.revoke_token("jwt:jwt/ci")
@@ -58,24 +70,27 @@ async def test_one_login_serves_a_burst_and_a_watch(pair):
 
 
 @simulated()
-async def test_waiting_call_takes_over_from_a_canceled_one(pair):
+async def test_waiting_call_takes_over_from_a_canceled_one(pair, monkeypatch):
     async with logged_in(pair) as store:
         await asyncio.sleep(TTL_S)
-        pair.a.pause()
-        first, second = (asyncio.create_task(store.set("n", 1)) for _ in range(2))
+        may_log_in = hold_logins(store, monkeypatch)
+        first = asyncio.create_task(store.set("n", 1))
+        await asyncio.sleep(0.1)
+        second = asyncio.create_task(store.set("n", 1))
         await asyncio.sleep(0.1)
         first.cancel()
-        pair.a.resume()
+        may_log_in.set()
         assert (await second).version == 1
 
 
 @simulated()
-async def test_closing_the_client_ends_the_calls_that_wait_for_a_login(pair):
+async def test_closing_the_client_ends_the_calls_that_wait_for_a_login(pair, monkeypatch):
     async with logged_in(pair) as store:
         await asyncio.sleep(TTL_S)
-        pair.a.pause()
+        may_log_in = hold_logins(store, monkeypatch)
         calls = asyncio.gather(*(store.set("n", 1) for _ in range(3)), return_exceptions=True)
         await asyncio.sleep(0.1)
+    may_log_in.set()
     async with asyncio.timeout(1):
         assert {(type(error), error.definite) for error in await calls} == {(Unavailable, True)}
 
@@ -108,14 +123,14 @@ async def test_write_with_unknown_outcome_is_not_repeated_with_a_new_token(pair)
 
 
 @simulated()
-async def test_write_just_before_the_expiry_survives_a_lost_response(pair):
+async def test_token_that_is_used_up_is_replaced_without_a_pause(pair):
     async with logged_in(pair) as store:
-        await asyncio.sleep(TTL_S - 1)
-        write = await start_write_without_response(pair, store)
-        await asyncio.sleep(2)
-        pair.loop.net.reset()
-        pair.loop.net.heal()
-        assert (await write).version == (await store.get("n")).version == 1
+        await pair.request(pair.a, "POST", ROLE_PATH, {"token_num_uses": 2})
+        await revoke_tokens(pair)
+        started_s = pair.loop.time()
+        for _ in range(6):
+            await store.get("k")
+        assert pair.loop.time() - started_s < 1
 
 
 @simulated()
@@ -153,7 +168,7 @@ async def test_later_call_repeats_a_login_that_has_failed(pair):
         file.write_text(signer().sign())
         await pair.stop(pair.a)
         with pytest.raises(Unavailable, match="log in again"):
-            await store.set("k", 2)
+            await store.ask(pair.urls[1], "GET", "/status")
         await pair.start()
         assert (await store.get("k")).value == 1
 

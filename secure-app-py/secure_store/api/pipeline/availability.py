@@ -56,17 +56,21 @@ def admit(route: Route, context: RequestContext) -> None:
 
 
 def _redirect_if_token_may_be_new(route: Route, context: RequestContext) -> None:
-    """Raise a 421 or a 503 if the primary may have issued a token since the link went down."""
+    """Raise a 421 or a 503 if a disconnected replica may have missed a login or a renewal.
+
+    This also replaces a 429, which would make a client discard a valid token. The primary applies
+    its own rate limit.
+    """
     routing = context.service.routing
     is_current = routing.accepts_writes() or routing.connected_primary_url()
-    is_local = route.is_node_specific or not route.needs_data  # The primary is no substitute.
+    is_local = route.is_node_specific or not route.needs_data  # Only this node can respond.
     if is_current or is_local or not access.request_token(context).startswith(TOKEN_PREFIX):
         return
+    context.detail = "this replica cannot validate the token"
     error = access.not_primary_error(context.service)
-    # Forwarding needs the link. `SecureApi.admit` would also let the unauthenticated request pass.
+    # After a 421, the caller would try to forward this unauthenticated request without a link.
     if should_forward(route, context, error):
-        reason = "this replica does not know the token"
-        raise ApiError(503, "Primary is not reached", headers=RETRY_HEADERS, reason=reason)
+        raise ApiError(503, "Primary is not reached", headers=RETRY_HEADERS, reason=context.detail)
     raise error
 
 

@@ -10,7 +10,12 @@ import msgspec
 
 from secure_store.cli.access.credentials import deliver, report_file, warn_about_roles
 from secure_store.cli.client.values import read_file
-from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE, expand_path
+from secure_store.cli.common import (
+    SECRET_ID_VARIABLE,
+    TOKEN_VARIABLE,
+    describe_secret_file,
+    expand_path,
+)
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, connection_options
 from secure_store.client import NewSecretId, NewToken, SecureClient
@@ -109,8 +114,11 @@ def _prepare_approle_login(role_id: str | None, file: str | None, out: str | Non
 
 def _read_credential(option: str, file: str, description: str, out: str | None) -> str:
     """Return the text of a file that `--out` must not replace, or raise `ConfigError`."""
-    if file != "-" and not os.path.exists(expand_path(file)):  # The name may be the secret itself.
-        raise ConfigError(f"{option}: cannot find the file. Pass its name, not the {description}")
+    if file != "-" and not os.path.exists(expand_path(file)):
+        raise ConfigError(
+            f"{option}: {describe_secret_file(file)}: No such file. Pass the name of a file that "
+            f"contains the {description}"
+        )
     if out and expand_path(out).resolve() == expand_path(file).resolve():
         raise ConfigError(f"--out: {out} contains the {description} and will not be overwritten")
     try:

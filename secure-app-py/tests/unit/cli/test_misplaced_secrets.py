@@ -9,6 +9,10 @@ from secure_store.cli.main import main
 from secure_store.vendor.nodekit.system import process
 from store_support.jwt_issuer import signer
 
+# Without a pin, a missing certificate would end the command before it reads the token.
+PIN = "--pin=" + "0" * 64
+VARIABLES = {"SECURE_STORE_URL": "127.0.0.1:1"}
+
 
 @pytest.mark.parametrize(
     "command",
@@ -18,8 +22,8 @@ from store_support.jwt_issuer import signer
         "login role=ci jwt={jwt}",
         "login --jwt=hunter2",
         "login --secret_id_file hunter2",
-        "get k --token_file hunter2",
-        "token list --token_file hunter2",
+        f"get k {PIN} --token_file hunter2",
+        f"token list {PIN} --token_file hunter2",
         "token {token}",
         "get k --version {token}",
         "set k --file {token}",
@@ -32,6 +36,15 @@ from store_support.jwt_issuer import signer
 def test_usage_error_omits_the_secret(command, monkeypatch):
     monkeypatch.setattr(process, "program", "secure-store")
     arguments = command.format(jwt=signer().sign() + "hunter2", token="sst_hunter2" + "a" * 36)
-    variables = {"SECURE_STORE_URL": "127.0.0.1:1"}
-    result = CliRunner().invoke(main, arguments.split(), env=variables, catch_exceptions=False)
+    result = CliRunner().invoke(main, arguments.split(), env=VARIABLES, catch_exceptions=False)
     assert (result.exit_code, "hunter2" in result.output) == (2, False), result.output
+
+
+@pytest.mark.parametrize("command", [f"get k {PIN} --token_file", "login --jwt_file"])
+@pytest.mark.parametrize("name", ["web.tokn", "/var/run/stor/jwt"])
+def test_usage_error_names_a_mistyped_file(command, name, monkeypatch):
+    monkeypatch.setattr(process, "program", "secure-store")
+    result = CliRunner().invoke(main, [*command.split(), name], env=VARIABLES)
+    assert (result.exit_code, name.split("/")[-1] + ":" in result.output) == (2, True), (
+        result.output
+    )
