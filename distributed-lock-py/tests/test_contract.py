@@ -64,7 +64,8 @@ async def test_start_and_stop(check, tmp_path):
 @pytest.mark.cluster
 async def test_openapi_describes_the_fields_of_a_refusal(target):
     async with target.cluster.client(0, {"X-Forward": "true"}) as client:
-        schema = (await client.get("/openapi.json")).json["components"]["schemas"]["Error"]
+        document = (await client.get("/openapi.json")).json
+        schema = document["components"]["schemas"]["Error"]
         for client_id in ("ann", "bob"):
             body = {"lock_name": "typed", "client_id": client_id, "wait_ms": 0}
             held = await client.post("/acquire", body)
@@ -72,3 +73,6 @@ async def test_openapi_describes_the_fields_of_a_refusal(target):
     assert {*held.json, "lost", "cycle"} <= set(schema["properties"])
     assert {held.json["status"], lost.json["status"]} <= set(schema["properties"]["status"]["enum"])
     assert schema["required"] == ["error"]
+    # openapi-fetch offers only the fields that all media types of a response have in common.
+    for content in document["paths"]["/acquire"]["post"]["responses"]["409"]["content"].values():
+        assert content["schema"] == {"$ref": "#/components/schemas/Error"}
