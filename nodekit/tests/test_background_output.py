@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -53,6 +54,16 @@ def test_each_gap_is_reported_and_the_last_lines_are_kept():
             assert int(words[0]) == expected
             expected += 1
     assert expected == LINES
+
+
+def test_exit_skips_to_the_last_lines_for_a_slow_reader():
+    output = b""
+    with finished_logging(subprocess.PIPE) as process:
+        while chunk := process.stderr.read1(4096):
+            output += chunk
+            time.sleep(0.05)  # The whole buffer would take 13 s.
+    assert len(output) < MAX_BUFFERED_CHARACTERS
+    assert output.splitlines()[-1] == b"the last line"
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
