@@ -51,6 +51,19 @@ def test_held_lock_times_out_within_its_wait_after_the_block(tmp_path):
     simulate_service(tmp_path, Random(7), main)
 
 
+def test_repeated_blocks_do_not_multiply_the_wait_for_another_task(tmp_path):
+    async def main(service):
+        async with LockClient(service.urls) as client:
+            await client.lock("a").acquire_handle()
+            waiter = asyncio.create_task(client.lock("a").acquire_handle(timeout=2))
+            for _ in range(10):
+                await block_loop(0.5)
+                await asyncio.sleep(0.001)
+            assert waiter.result() is None
+
+    simulate_service(tmp_path, Random(7), main)
+
+
 @pytest.mark.parametrize("index", range(3))
 def test_members_are_discovered_while_the_loop_is_blocked(tmp_path, index):
     async def main(service):

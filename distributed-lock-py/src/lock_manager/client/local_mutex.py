@@ -57,7 +57,7 @@ class LocalMutexes:
         """Acquire the mutexes for `names`, which must be sorted to avoid deadlocks.
 
         Returns:
-            The remaining part of `timeout_s`, which may be 0 or infinite.
+            The remaining time. Like `timeout_s`, it may be 0 or infinite.
 
         Raises:
             TimeoutError: They were not all available in time.
@@ -88,7 +88,7 @@ class LocalMutexes:
             waiters = self._waiters[name] = self._waiters[name] or OrderedDict()
             waiters[turn := _Turn()] = None
         try:
-            async with ResponseTimeout(timeout_s) as timeout:
+            async with ResponseTimeout(timeout_s, is_cumulative=False) as timeout:
                 await turn.future
         except BaseException as error:
             with self._guard:
