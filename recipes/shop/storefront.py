@@ -44,7 +44,7 @@ async def add_item(request: web.Request) -> web.Response:
         return web.json_response({"error": "No such product"}, status=404)
     async with locks.lock(key):  # Otherwise, concurrent requests would overwrite each other.
         cart = await cache.get(key) or {"items": [], "total": 0}
-        cart["order_id"] = uuid.uuid4().hex  # Other contents need another idempotency key.
+        cart["order_id"] = uuid.uuid4().hex  # A changed cart needs a new idempotency key.
         cart["items"].append(product)
         cart["total"] += price
         await cache.set(key, cart, ttl=CART_TTL_S)

@@ -44,7 +44,8 @@ class Cache(Protocol):
 class CircuitBreaker:
     """A cache wrapper that detects an outage within `REQUEST_TIMEOUT_S` and then fails fast.
 
-    A busy caller is no outage. If its own delays opened a circuit, a burst would bypass the cache.
+    The client's own delays open no circuit, because a burst would then bypass the cache. While the
+    client's loop or queues are overloaded, detecting an outage can take up to its `timeout`.
 
     Args:
         cache: The cache.

@@ -66,7 +66,8 @@ class _Release(Coroutine[Any, Any, None]):
     If the caller drops this object instead, the background thread sends the request immediately.
     `lease` is None if the lock was lost, or if another hold keeps it.
 
-    This is a coroutine for `asyncio.create_task`. A native one would warn if it is never awaited.
+    The class implements `Coroutine`, so that `asyncio.create_task` accepts it. A native coroutine
+    would warn if it is never awaited.
     """
 
     def __init__(self, handle: LockHandle, claim: Claim, lease: Lease | None) -> None:
