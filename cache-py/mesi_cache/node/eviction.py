@@ -28,7 +28,7 @@ from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.records import Cas, Delete, Operation
 from mesi_cache.core.replication.disk_health import RESTART_GRACE_MS
-from mesi_cache.core.step import Response, Unavailable, WriteResult
+from mesi_cache.core.step import NEVER, Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.main_memory import MainMemory
@@ -67,6 +67,7 @@ class Evictor:
         self._metrics = metrics
         self._apply_to_all = apply_to_all
         self._round_start = 0  # The value of `next_use()` in the previous round.
+        self._disk_eviction_ms = -NEVER  # When this node last evicted for lack of disk space.
         self._unreported = Counter[str]()  # Evictions since the last report, by "disk" or "limit".
 
     async def report(self) -> None:
@@ -105,15 +106,18 @@ class Evictor:
         """Return how much must be evicted now. The result is not positive if there is space."""
         if self._machine.replication.has_obsolete_keys:
             return 0
-        return usage.excess_over(self._limit_bytes(usage))
+        return usage.excess_over(*self._limits(usage))
 
-    def _limit_bytes(self, usage: StoreUsage) -> float:
-        """Return `--store_bytes`, raised by the share of a member that may be restarting."""
+    def _limits(self, usage: StoreUsage) -> tuple[float, float]:
+        """Return `--store_bytes` and the disk limit. Both are raised while a member restarts."""
         since_ms, count = self._failover.degraded_since_ms, len(self._machine.placement.members)
         is_in_grace = since_ms is not None and now_ms() < since_ms + RESTART_GRACE_MS
         if is_in_grace and self._machine.replication.view.has_backups:
-            return usage.limit_bytes * count / (count - 1)
-        return usage.limit_bytes
+            # A node that is evicting anyway needs its whole margin, or it would reject writes.
+            is_evicting = now_ms() < self._disk_eviction_ms + RESTART_GRACE_MS
+            disk_bytes = usage.disk_limit_bytes if is_evicting else usage.restart_disk_limit_bytes
+            return usage.limit_bytes * count / (count - 1), disk_bytes
+        return usage.limit_bytes, usage.disk_limit_bytes
 
     async def _remove_expired(self, usage: StoreUsage) -> bool:
         """Remove some expired values. Return False if there are none or their homes are down."""
@@ -131,7 +135,8 @@ class Evictor:
     async def _evict(self, usage: StoreUsage) -> bool:
         """Delete some of the least recently used values. Return whether any were deleted."""
         excess_bytes = self._excess_bytes(usage)
-        cause = "limit" if usage.total_bytes > self._limit_bytes(usage) else "disk"
+        limit_bytes, _ = self._limits(usage)
+        cause = "limit" if usage.total_bytes > limit_bytes else "disk"
         victims = self._choose_victims(usage, excess_bytes) if excess_bytes > 0 else []
         deleted = sum(
             isinstance(response, WriteResult) and response.outcome.status == "done"
@@ -139,6 +144,8 @@ class Evictor:
         )
         self._metrics.store_evictions += deleted
         self._unreported[cause] += deleted
+        if deleted and cause == "disk":
+            self._disk_eviction_ms = now_ms()
         for key in victims:
             usage.defer(key)  # A key whose home is down must not block the others.
         return deleted > 0

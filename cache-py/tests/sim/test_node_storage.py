@@ -224,6 +224,24 @@ def test_gradually_filling_disk_hands_over_and_evicts_nothing(tmp_path: Path) ->
     simulate(tmp_path, script)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("is_peer_down", [False, True])
+def test_eviction_leaves_room_for_a_burst(tmp_path: Path, is_peer_down: bool) -> None:
+    async def script(cluster: Servers) -> None:
+        await start_with_values(cluster, [20, 20, 20], 150)
+        host, _, peer = cluster.members
+        if is_peer_down:
+            await cluster.stop(peer)
+        async with cluster.client() as cache:
+            for number in range(100):
+                await cache.set(f"new{number}", VALUE * 100)
+                await asyncio.sleep(0.1)
+        await asyncio.sleep(10)
+        assert host.free_bytes() > 6 << 20
+
+    simulate(tmp_path, script)
+
+
 def test_restart_evicts_nothing_if_the_temporary_backups_fit(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         keys = await start_with_values(cluster, [20, 20, 20], 150)

@@ -5,7 +5,7 @@ as they do at a shutdown. It keeps serving its own clients, as a cache that stor
 withdraws only if its peers report better disks, because a handover would otherwise not help.
 
 An eviction deletes a value from the whole cluster. A member with a nearly full disk therefore
-evicts only if it cannot expect to withdraw once that disk is full.
+evicts only if its peers cannot take over its keys.
 """
 
 from collections.abc import Sequence
@@ -23,8 +23,8 @@ CONFIRMATION_MS = 150  # How long a fault must last. The caller checks less ofte
 MIN_RETURN_DELAY_MS = 5_000
 MAX_RETURN_DELAY_MS = 320_000
 FORGET_AFTER_MS = 600_000  # A withdrawal this long after the last return starts at the minimum.
-RESTART_GRACE_MS = 300_000  # How long eviction allows for a missing member to return.
-FULL_GRACE_MS = 2_000  # The same for a member whose full disk is rejecting writes.
+RESTART_GRACE_MS = 300_000  # How long eviction waits for a missing member to return.
+FULL_GRACE_MS = 2_000  # How long it waits if this member's disk is already rejecting writes.
 
 
 class DiskFault(Enum):
@@ -69,7 +69,10 @@ class DiskPolicy:
     def update_eviction(
         self, now_ms: float, own: DiskStatus, peers: Sequence[DiskStatus], *, is_replaceable: bool
     ) -> None:
-        """Set `may_evict`. `is_replaceable` is whether `peers` could take over, given the space."""
+        """Decide whether a nearly full disk makes this member evict values.
+
+        `is_replaceable` is whether the view allows a handover now, regardless of the peers' space.
+        """
         if not _have_room(own, peers):
             self.may_evict = True
         elif is_replaceable:

@@ -22,7 +22,9 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import ErrorKind, classify_
 
 MIN_FREE_BYTES = 2 << 20  # For deletes, for the writes in progress, and for the small files.
 LOW_SPACE_BYTES = 64 << 20  # With less free space, the WAL is emptied after every checkpoint.
-# Eviction keeps an eighth of the space free for bursts of writes, within these bounds.
+# The *margin* is the share of the space that eviction keeps free for bursts of writes.
+MARGIN = 1 / 3
+RESTART_MARGIN = 1 / 8  # While this node also stores the keys of a member that may be restarting.
 MIN_MARGIN_BYTES = 2 << 20
 MAX_MARGIN_BYTES = 256 << 20
 ROW_WAL_BYTES = 16 << 10  # A row can change a page in its table, its checksums and two indexes.
@@ -48,7 +50,7 @@ class DiskSpace(NamedTuple):
     reusable_bytes: int
 
     def headroom(self, unsaved_bytes: int) -> int:
-        """Return how much more may be logged. This and the argument count as in `padded_size`."""
+        """Return how many more bytes may be logged. Both sizes are padded (see `padded_size`)."""
         for_all = self.free_bytes + self.reusable_bytes - MIN_FREE_BYTES - 2 * unsaved_bytes
         for_log_and_wal = self.free_bytes - MIN_FREE_BYTES // 4 - unsaved_bytes
         return min(for_all // 3, for_log_and_wal // 2)
@@ -62,11 +64,10 @@ class DiskSpace(NamedTuple):
         for_both = (self.free_bytes + self.reusable_bytes) // 2
         return min(self.free_bytes, for_both) - DELETE_ROOM_BYTES
 
-    @property
-    def growth_bytes(self) -> int:
-        """The database's possible growth until the disk is nearly full. It can be negative."""
+    def growth_bytes(self, margin: float) -> float:
+        """Return how much the database may grow until only `margin` is free. It can be negative."""
         available_bytes = self.used_bytes + self.reusable_bytes + self.free_bytes - MIN_FREE_BYTES
-        margin_bytes = min(max(available_bytes // 8, MIN_MARGIN_BYTES), MAX_MARGIN_BYTES)
+        margin_bytes = min(max(available_bytes * margin, MIN_MARGIN_BYTES), MAX_MARGIN_BYTES)
         # If another program has filled the disk, emptying a small database would not free it.
         return max(available_bytes - margin_bytes, MIN_FREE_BYTES) - self.used_bytes
 

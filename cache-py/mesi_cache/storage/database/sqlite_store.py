@@ -414,7 +414,7 @@ class SqliteFile:
         """Store `batch` durably, and collect garbage.
 
         This takes one transaction unless space is low. Only the last transaction stores
-        `batch.log_start`, so the log completes a save that was interrupted.
+        `batch.log_start`, so after a crash between two transactions, recovery replays all writes.
 
         `collect_all` is false if the backing store is an external origin. Tombstones and expired
         values are then collected only for reserved keys and for writes that the origin has

@@ -101,7 +101,7 @@ class Checkpointer:
             log.debug("cannot measure the free space: %s", e)
             return
         self._log.record_space(space, self._unsaved.count)
-        self._unsaved.limit_growth(space.growth_bytes)
+        self._unsaved.limit_growth(space)
         await self._log.adjust_reserve(space.free_bytes)
 
     @property

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.records import LogEntry, Record
-from mesi_cache.storage.records.usage import MAX_DISK_FACTOR, StoreUsage
+from mesi_cache.storage.database.free_space import DiskSpace
+from mesi_cache.storage.records.usage import StoreUsage
 from mesi_cache.storage.store import (
     LogStart,
     SaveBatch,
@@ -133,12 +134,10 @@ class UnsavedWrites:
         if usage.excess_bytes > 0:
             self._over_limit.set()
 
-    def limit_growth(self, growth_bytes: int) -> None:
-        """Derive `StoreUsage.disk_limit_bytes` from `DiskSpace.growth_bytes`."""
+    def limit_growth(self, space: DiskSpace) -> None:
+        """Update the disk limits of `usage` from a new measurement."""
         if self.usage is not None:
-            # Choose the factor that evicts least, because the next measurement can correct it.
-            factor = 1 if growth_bytes > 0 else MAX_DISK_FACTOR
-            self.usage.disk_limit_bytes = self.usage.total_bytes + growth_bytes / factor
+            self.usage.record_space(space)
             self._over_limit.set()
 
     async def wait_until_over_limit(self) -> None:

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import islice
 
+from mesi_cache.storage.database.free_space import MARGIN, RESTART_MARGIN, DiskSpace
 from mesi_cache.storage.store import (
     RESERVED_PREFIX,
     SCAN_CHUNK_SIZE,
@@ -36,13 +37,14 @@ class StoreUsage:
     Attributes:
         disk_limit_bytes: The total at which the disk is nearly full. Each measurement of the disk
             corrects this estimate, and it is infinite before the first.
-        evicts_for_disk: Whether that limit applies. It is a copy of `DiskPolicy.may_evict`.
+        restart_disk_limit_bytes: The higher total that is allowed while a member restarts.
+        evicts_for_disk: Whether the disk limits apply. It is a copy of `DiskPolicy.may_evict`.
         is_sorted: False if a key may be out of order because it was restored or copied.
     """
 
     def __init__(self, limit_bytes: int, sizes: Iterable[SizeChange]) -> None:
         self.limit_bytes = limit_bytes
-        self.disk_limit_bytes = float("inf")
+        self.disk_limit_bytes = self.restart_disk_limit_bytes = float("inf")
         self.evicts_for_disk = False
         self.total_bytes = 0
         self.is_sorted = True
@@ -56,13 +58,22 @@ class StoreUsage:
     @property
     def excess_bytes(self) -> float:
         """The amount by which the stored data exceeds a limit. Negative if there is space."""
-        return self.excess_over(self.limit_bytes)
+        return self.excess_over(self.limit_bytes, self.disk_limit_bytes)
 
-    def excess_over(self, limit_bytes: float) -> float:
-        """Return `excess_bytes` for another value of `--store_bytes`."""
+    def excess_over(self, limit_bytes: float, disk_limit_bytes: float) -> float:
+        """Return the amount by which the stored data exceeds the given limits."""
         if self.evicts_for_disk:
-            limit_bytes = min(limit_bytes, self.disk_limit_bytes)
+            limit_bytes = min(limit_bytes, disk_limit_bytes)
         return self.total_bytes - limit_bytes
+
+    def record_space(self, space: DiskSpace) -> None:
+        """Estimate the disk limits from a new measurement."""
+        self.disk_limit_bytes = self._total_after(space.growth_bytes(MARGIN))
+        self.restart_disk_limit_bytes = self._total_after(space.growth_bytes(RESTART_MARGIN))
+
+    def _total_after(self, growth_bytes: float) -> float:
+        # Choose the factor that evicts least, because the next measurement can correct it.
+        return self.total_bytes + growth_bytes / (1 if growth_bytes > 0 else MAX_DISK_FACTOR)
 
     @property
     def is_limited_by_disk(self) -> bool:
