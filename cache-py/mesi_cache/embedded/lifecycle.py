@@ -31,6 +31,7 @@ from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, SlotInUseError
 from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.vendor.nodekit.client.runtime import forking
+from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -45,8 +46,8 @@ RESTART_DELAY_S = 1.5
 JOIN_TIMEOUT_S = 3.0
 READY_TIMEOUT_S = 4.0  # How long a call waits for a slot. Matches the core's call timeout.
 _HALTED = (
-    "The data directory failed, or a safety check did: correct the cause that the log names, and "
-    "restart this process"
+    "The data directory failed, or a safety check failed: correct the cause that the log names, "
+    "and restart this process"
 )
 _HELD_LOCALLY = (
     "an earlier CacheNode in this process is still running there: reuse that node, or call its "
@@ -228,7 +229,7 @@ class EmbeddedMember:
             await asyncio.wait((self._recovery,), timeout=READY_TIMEOUT_S)
         if self.node is None and (self._tasks.running or self._member is not None):
             try:
-                async with asyncio.timeout(READY_TIMEOUT_S):
+                async with ResponseTimeout(READY_TIMEOUT_S):
                     await self._ready.wait()
             except TimeoutError:
                 raise CacheUnavailable(
