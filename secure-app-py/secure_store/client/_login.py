@@ -70,7 +70,7 @@ class FileLogin:
         timeout_s: float,
     ) -> None:
         self.token = first_token.token
-        self.accepted_token = ""
+        self.accepted_token: str | None = None
         self._file = file
         self._request_token = request_token
         self._sleep = sleep
