@@ -27,7 +27,7 @@ def book_parcel(order: dict[str, Any], api_key: str) -> str:
 
 
 def ship(order: dict[str, Any], locks: LockClient, store: SecureClient) -> None:
-    """Ship an order once, although the queue may deliver it again, even to two workers at once."""
+    """Ship an order once, even if the queue delivers it again while another worker has it."""
     order_id = order["order_id"]
     # The wait outlasts the lease of a worker that was killed, which is 10 s.
     with locks.lock(f"order:{order_id}", wait=30):
