@@ -58,7 +58,7 @@ class FileLogin:
 
     Attributes:
         token: The token of the latest successful login.
-        accepted_token: The token of the latest successful call, or "" before the first one.
+        accepted_token: The token of the latest successful call, or None before the first one.
     """
 
     def __init__(
