@@ -17,6 +17,7 @@ from message_queue import QueueClient, QueueError
 from secure_store import SecureClient, SecureError
 
 CART_TTL_S = 3600
+BURST_S = 30  # How long the largest burst takes. A request can wait that long for earlier ones.
 
 log = logging.getLogger("storefront")
 routes = web.RouteTableDef()
@@ -24,7 +25,7 @@ routes = web.RouteTableDef()
 # All requests share one client of each service. The addresses come from the environment.
 locks = LockClient()
 queue = QueueClient()
-cache = CacheClient(timeout=30)  # The largest burst must fit into the timeout.
+cache = CacheClient(timeout=BURST_S)
 store = SecureClient()
 
 
@@ -42,7 +43,8 @@ async def add_item(request: web.Request) -> web.Response:
     price = await find_price(product)
     if price is None:
         return web.json_response({"error": "No such product"}, status=404)
-    async with locks.lock(key):  # Otherwise, concurrent requests would overwrite each other.
+    # Without the lock, concurrent requests would overwrite each other's changes.
+    async with locks.lock(key, wait=BURST_S):
         cart = await cache.get(key) or {"items": [], "total": 0}
         cart["order_id"] = uuid.uuid4().hex  # A changed cart needs a new idempotency key.
         cart["items"].append(product)
@@ -56,7 +58,7 @@ async def check_out(request: web.Request) -> web.Response:
     """Turn a cart into an order for the worker, and return a signed receipt."""
     key = f"cart:{request.match_info['customer']}"
     secret = await store.get("shop/receipt-key")  # Read at each use, so that it can be replaced.
-    async with locks.lock(key):
+    async with locks.lock(key, wait=BURST_S):
         cart = await cache.get(key)
         if cart is None:
             return web.json_response({"error": "The cart is empty"}, status=409)
