@@ -42,6 +42,7 @@ class Metrics:
     errors: int = 0
     store_failures: int = 0
     store_evictions: int = 0
+    disk_evictions: int = 0
     hit_ms: Latency = field(default_factory=Latency)
     miss_ms: Latency = field(default_factory=Latency)
     write_ms: Latency = field(default_factory=Latency)

@@ -149,6 +149,7 @@ class NodeMetrics(msgspec.Struct):
         peers_connected: The number of connected members. Example: 2
         store_failures: Failed reads from the backing store. Example: 0
         store_evictions: Values deleted because of `--store_bytes` or disk space. Example: 0
+        disk_evictions: The part of `store_evictions` that was for lack of disk space. Example: 0
         requests: HTTP requests. Example: 130
         errors: HTTP responses with a status of 400 or above. Example: 5
         bytes: The total size of the cached values. Example: 420
@@ -194,6 +195,7 @@ class NodeMetrics(msgspec.Struct):
     peers_connected: int
     store_failures: int
     store_evictions: int
+    disk_evictions: int
     requests: int
     errors: int
     bytes: int

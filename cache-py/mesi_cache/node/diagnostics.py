@@ -120,6 +120,7 @@ class Diagnostics:
             "peers_connected": len(links.outgoing),
             "store_failures": self._metrics.store_failures,
             "store_evictions": self._metrics.store_evictions,
+            "disk_evictions": self._metrics.disk_evictions,
             "requests": self._metrics.requests,
             "errors": self._metrics.errors,
             "bytes": self._machine.cache.bytes,

@@ -145,6 +145,7 @@ class Evictor:
         self._metrics.store_evictions += deleted
         self._unreported[cause] += deleted
         if deleted and cause == "disk":
+            self._metrics.disk_evictions += deleted
             self._disk_eviction_ms = now_ms()
         for key in victims:
             usage.defer(key)  # A key whose home is down must not block the others.

@@ -45,17 +45,18 @@ class Metrics:
     disk_slow: int = 0
     disk_full: int = 0
     repairing: int = 0
+    stalled_seconds: dict[str, int] = field(default_factory=dict)  # By lock name.
     # The time from proposing a batch to applying it, measured on the leader.
     commit_ms: Latency = field(default_factory=Latency)
 
     def as_json(self) -> dict[str, object]:
         """Return the metrics as a JSON object."""
-        values = {name: getattr(self, name) for name in INTEGER_METRICS}
+        values = {name: getattr(self, name) for name in PLAIN_METRICS}
         return {**values, "latency_ms": {"commit": self.commit_ms.percentiles()}}
 
     def as_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        labels = {"latency_ms": ("of", "quantile")}
+        labels = {"latency_ms": ("of", "quantile"), "stalled_seconds": ("lock",)}
         histograms = format_histograms("lock", {"commit": self.commit_ms})
         return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels) + histograms
 
@@ -70,6 +71,7 @@ GAUGES = (
     "disk_slow",
     "disk_full",
     "repairing",
+    "stalled_seconds",
     "latency_ms",
 )
-INTEGER_METRICS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")
+PLAIN_METRICS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")

@@ -310,7 +310,9 @@ class _Server:
     async def _wait_for_end(self, node: LockNode) -> int | None:
         with closing(HealthLog(node.monitor.not_ready_reason, node.monitor.warnings)):
             stop_task = asyncio.ensure_future(self._stop_event.wait())
+            stalls_task = asyncio.create_task(node.monitor.watch_stalls())
             await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
+            stalls_task.cancel()
             stop_task.cancel()
         if not node.halted.done():
             log.info("stopping", extra={"event": "stopping"})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Literal
 
@@ -21,6 +22,7 @@ from lock_manager.node.lifecycle.open_directory import OpenDirectory
 from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.service import NodeService
+from lock_manager.node.stalls import SAMPLE_INTERVAL_S, StallDetector
 from lock_manager.storage import Store
 from lock_manager.storage.snapshots import SnapshotManager
 from lock_manager.transport.peers import PeerTransport
@@ -67,6 +69,13 @@ class NodeMonitor:
         self._metrics = metrics
         self._data_directory = data_directory
         self._links = links
+        self._stalls = StallDetector()
+
+    async def watch_stalls(self) -> None:
+        """Sample the wait queues until canceled."""
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            self._stalls.sample(self._state.machine, self._state.cluster_ms())
 
     def status(self) -> NodeStatus:
         """Return the body of `GET /status`."""
@@ -117,6 +126,7 @@ class NodeMonitor:
         metrics.applied_index = self._state.index
         metrics.locks = len(self._state.machine.table.locks)
         metrics.waiters = len(self._state.machine.table.waiters)
+        metrics.stalled_seconds = self._stalls.longest() if self._core.is_leader else {}
         metrics.disk_slow = int(self._disk.is_slow)
         metrics.disk_full = int(self._disk.is_full)
         metrics.repairing = int(
