@@ -53,7 +53,7 @@ _SIMPLE_HEADERS: dict[bytes, Callable[[str], object]] = {
     # decode them identically.
     **dict.fromkeys(
         b"idempotency-key x-read-from x-vault-token x-vault-request x-vault-namespace "
-        b"x-forward x-forwarded-prefix x-existing-cluster traceparent tracestate "
+        b"x-forward x-forwarded-prefix x-existing-cluster traceparent tracestate x-consumer "
         # Sent by the AWS SDKs along with the signature.
         b"x-amz-target x-amz-date x-amz-content-sha256 x-amz-security-token x-amz-user-agent "
         b"x-amzn-query-mode x-amzn-trace-id amz-sdk-invocation-id amz-sdk-request".split(),

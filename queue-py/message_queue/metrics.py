@@ -99,15 +99,23 @@ class Metrics:
             "depth": {
                 stats["queue"]: {state: stats[state] for state in _STATES} for stats in queues
             },
-            "oldest_age_seconds": {
-                stats["queue"]: (stats["oldest_age_ms"] or 0) / 1000 for stats in queues
-            },
         }
+        for name, (key, divisor) in _PER_QUEUE.items():
+            values[name] = {stats["queue"]: stats[key] / divisor for stats in queues}
         histograms = format_histograms(PREFIX, {"stored": self.stored_ms})
         return format_prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS) + histograms
 
 
 _STATES = ("ready", "in_flight", "delayed")
+_PER_QUEUE = {
+    "arrivals": ("arrived", 1),
+    "acks": ("acked", 1),
+    "failures": ("failed", 1),
+    "consumers": ("consumers", 1),
+    "oldest_age_seconds": ("due_age_ms", 1000),
+    "stalled_seconds": ("stalled_ms", 1000),
+}
+"""For each metric, the key in a queue's statistics and the divisor that converts its unit."""
 _GAUGES = frozenset(
     {
         "disk_impaired",
@@ -118,7 +126,9 @@ _GAUGES = frozenset(
         "latency_ms",
         "queues_led",
         "depth",
+        "consumers",
         "oldest_age_seconds",
+        "stalled_seconds",
         "pending",
     }
 )
@@ -126,6 +136,6 @@ _LABELS = {
     "replication": ("event",),
     "latency_ms": ("of", "quantile"),
     "depth": ("queue", "state"),
-    "oldest_age_seconds": ("queue",),
+    **dict.fromkeys(_PER_QUEUE, ("queue",)),
     "pending": ("topic", "queue"),
 }

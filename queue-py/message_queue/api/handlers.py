@@ -17,6 +17,7 @@ from aiohttp import web
 
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import PendingAck, settle
+from message_queue.api.consumer_names import consumer_name
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.schemas import (
     ConsumeQuery,
@@ -107,7 +108,7 @@ class Handlers:
         """Handle `GET /consume`."""
         cacheable = len(request.target) <= MAX_CACHED_QUERY_BYTES
         parse = _parse_consume if cacheable else _parse_consume.__wrapped__
-        operation, forward = parse(request.target)
+        operation, forward = parse(request.target, consumer_name(request.headers, request.remote))
         self._access.scope(request.headers).require(operation.queue)
         self._mark_waiting(request, operation.queue)
         return self._deliver_or_wait(operation, forward, request)
@@ -142,7 +143,8 @@ class Handlers:
         def on_acked(response: Response) -> None:
             if body.next is not None and set(statuses.values()) == {200}:
                 # Defer the consume, because the leader is still completing its batch.
-                consume_next = partial(self._deliver_or_wait, parse_consume(body.next), forward)
+                operation = parse_consume(body.next, consumer_name(request.headers, request.remote))
+                consume_next = partial(self._deliver_or_wait, operation, forward)
                 self._loop.call_soon(run_handler, consume_next, request)
             else:
                 respond_safely(request, response)
@@ -200,9 +202,12 @@ class Handlers:
         """Handle `GET /queues/{queue}/peek`."""
         self._access.check_reader(request.headers)
         query = read_query(request.target, PeekQuery)
-        await self._execute(
-            Peek(self._queue_name(request), query.max, query.state), request, forward=query.forward
-        )
+        operation = Peek(self._queue_name(request), query.max, query.state)
+        response = await self._service.execute(operation, query.forward)
+        # The leader cannot add this field, because a node of 0.6.0 would reject it in a redrive.
+        if response.messages:
+            response = Response(200, b'%b,"omitted":%d}' % (response.body[:-1], response.messages))
+        respond(response, request)
 
     async def purge(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}/messages`."""
@@ -265,10 +270,10 @@ class Handlers:
 
 
 @lru_cache(maxsize=1024)
-def _parse_consume(target: str) -> tuple[Consume, bool]:
+def _parse_consume(target: str, consumer: str) -> tuple[Consume, bool]:
     """Return the operation and the `forward` flag of a consume query, or raise `ApiError`."""
     query = read_query(target, ConsumeQuery)
-    return parse_consume(query), query.forward
+    return parse_consume(query, consumer), query.forward
 
 
 def _deliver(delivered: Delivered, request: Request) -> None:

@@ -4,7 +4,7 @@ This route lets the dashboard handle clusters with 10,000 queues. Each node rank
 leads and returns its top entries. The node that received the request merges them. A queue's *depth*
 is the number of messages in it.
 
-Write rates are computed from the difference between two requests, so a node keeps no state for them
+Rates are computed from the difference between two requests, so a node keeps no state for them
 while no client is polling.
 """
 
@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from heapq import nsmallest
+from heapq import nlargest, nsmallest
 from itertools import islice
+from operator import attrgetter, itemgetter
 from time import monotonic, thread_time
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from message_queue.api.access import Access, Scope
 from message_queue.api.response_schemas import Size
@@ -31,6 +32,7 @@ from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 CHUNK_SIZE = 100  # Queues examined per event loop iteration.
 MIN_RATE_INTERVAL_S = 1.0
 RATE_EXPIRY_S = 60.0
+MAX_STALLED = 3
 PEER_TIMEOUT_S = 5.0  # Long enough for a node with very many queues.
 
 
@@ -42,12 +44,15 @@ class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
         by: The sort order.
         most: The maximum number of queues. Example: 100
         here: Whether to consider only the queues that this node leads.
+        explain: Whether to add `stalled`, and the fields that explain each queue's backlog. They
+            are omitted while the cluster has a node of 0.6.0.
     """
 
     search: Annotated[str, Meta(max_length=256)] = ""
     by: Literal["depth", "age", "rate", "name"] = "depth"
     most: Annotated[int, Meta(ge=1, le=1000)] = 100
     here: bool = False
+    explain: bool = False
 
 
 class QueueSummary(Struct, forbid_unknown_fields=True):
@@ -61,6 +66,11 @@ class QueueSummary(Struct, forbid_unknown_fields=True):
         oldest_age_ms: The age of the oldest message, or null if the queue is empty. Example: 4200
         stored_per_s: The rate of new messages, or null until it has been measured. Example: 2.5
         leader: The ID of the node that leads the queue. Example: "nodeA"
+        acked_per_s: The rate of acks, or null until it has been measured. Example: 2.5
+        failed_per_s: The same for nacks and expired leases. Example: 0.0
+        consumers: As in `GET /queues`. Example: 2
+        stalled_ms: As in `GET /queues`. Example: 150
+        cause: As in `GET /queues`. Example: "No consumer is receiving from this queue."
     """
 
     queue: str
@@ -70,6 +80,11 @@ class QueueSummary(Struct, forbid_unknown_fields=True):
     oldest_age_ms: Size | None
     stored_per_s: float | None
     leader: str = ""
+    acked_per_s: float | UnsetType | None = UNSET
+    failed_per_s: float | UnsetType | None = UNSET
+    consumers: Size | UnsetType = UNSET
+    stalled_ms: Size | UnsetType = UNSET
+    cause: str | UnsetType | None = UNSET
 
 
 class Overview(Struct, forbid_unknown_fields=True):
@@ -82,6 +97,7 @@ class Overview(Struct, forbid_unknown_fields=True):
         missing: The reason for each node that did not respond, by its ID. Example: {"nodeB": "no
             answer in time"}
         cpu_ms: The most CPU time that any one node spent on the request. Example: 0.4
+        stalled: Up to three queues with the highest `stalled_ms`, whatever the search.
     """
 
     queues: list[QueueSummary]
@@ -89,6 +105,12 @@ class Overview(Struct, forbid_unknown_fields=True):
     messages: Size = 0
     missing: dict[str, str] = {}
     cpu_ms: float = 0.0
+    stalled: list[QueueSummary] | UnsetType = UNSET
+
+    def add_stalled(self, queues: Iterable[QueueSummary]) -> None:
+        """Keep the queues that have stalled longest in `stalled`."""
+        if candidates := [queue for queue in (*(self.stalled or ()), *queues) if queue.stalled_ms]:
+            self.stalled = nlargest(MAX_STALLED, candidates, key=attrgetter("stalled_ms"))
 
 
 def depth(queue: QueueSummary) -> int:
@@ -96,6 +118,8 @@ def depth(queue: QueueSummary) -> int:
     return queue.ready + queue.in_flight + queue.delayed
 
 
+_get_counters = itemgetter("arrived", "acked", "failed")
+_get_diagnosis = itemgetter("consumers", "stalled_ms", "cause")
 _SORT_KEYS: Mapping[str, Callable[[QueueSummary], Any]] = {
     "depth": lambda queue: (-depth(queue), queue.queue),
     "age": lambda queue: (-(queue.oldest_age_ms or 0), queue.queue),
@@ -122,10 +146,10 @@ class OverviewHandler:
         self._local_stats = local_stats
         self._peers = peers
         self._access = access
-        self._arrival_counts: dict[str, int] = {}
-        """The number of messages that each queue had stored at the time of the last sample."""
+        self._counters: dict[str, tuple[int, ...]] = {}
+        """The arrivals, acks and failures of each queue at the time of the last sample."""
         self._sampled_at_s = 0.0
-        self._rates: dict[str, float] = {}
+        self._rates: dict[str, list[float]] = {}
         self._expiry_timer: asyncio.TimerHandle | None = None
 
     def route(self) -> Route:
@@ -155,70 +179,86 @@ class OverviewHandler:
                 "here": "true",
             }
             target = f"/overview?{urlencode(parameters)}"
-            for name, _, peer_response in await self._peers.query_all(
-                request, target, PEER_TIMEOUT_S
-            ):
+            for name, _, peer_response in await self._query_peers(request, target, query.explain):
                 if isinstance(peer_response, PeerQueryError):
                     overview.missing[name] = str(peer_response)
                     continue
                 peer_overview = msgspec.convert(peer_response, Overview)
                 overview.queues += peer_overview.queues
+                overview.add_stalled(peer_overview.stalled or ())
                 overview.matching += peer_overview.matching
                 overview.messages += peer_overview.messages
                 overview.cpu_ms = max(overview.cpu_ms, peer_overview.cpu_ms)
             overview.queues = nsmallest(query.most, overview.queues, key=_SORT_KEYS[query.by])
         request.respond(msgspec.json.encode(overview))
 
+    async def _query_peers(
+        self, request: Request, target: str, explain: bool
+    ) -> list[tuple[str, str, Any]]:
+        """Query the other nodes, without `explain` if one of them does not know that parameter."""
+        if explain:
+            responses = await self._peers.query_all(
+                request, f"{target}&explain=true", PEER_TIMEOUT_S
+            )
+            errors = [str(body) for *_, body in responses if isinstance(body, PeerQueryError)]
+            if "Unknown field" not in errors:
+                return responses
+        return await self._peers.query_all(request, target, PEER_TIMEOUT_S)
+
     async def _rank_local_queues(self, query: OverviewQuery, scope: Scope) -> Overview:
         """Rank the queues that this node leads, yielding to the event loop between chunks."""
         overview = Overview([])
         search, sort_key = query.search.casefold(), _SORT_KEYS[query.by]
-        arrival_counts: dict[str, int] = {}
+        counters: dict[str, tuple[int, ...]] = {}
         stats_iterator = iter(self._local_stats())
         cpu_start_s = thread_time()
         while chunk := list(islice(stats_iterator, CHUNK_SIZE)):
-            arrival_counts.update((stats["queue"], stats["arrived"]) for stats in chunk)
-            matches = [
-                self._summarize(stats)
+            counters.update((stats["queue"], _get_counters(stats)) for stats in chunk)
+            summaries = [
+                self._summarize(stats, query.explain)
                 for stats in chunk
-                if search in stats["queue"].casefold() and scope.covers(stats["queue"])
+                if scope.covers(stats["queue"])
             ]
+            overview.add_stalled(summaries)
+            matches = [summary for summary in summaries if search in summary.queue.casefold()]
             overview.matching += len(matches)
             overview.messages += sum(map(depth, matches))
             overview.queues = nsmallest(query.most, overview.queues + matches, key=sort_key)
             overview.cpu_ms += (thread_time() - cpu_start_s) * 1000
             await asyncio.sleep(0)
             cpu_start_s = thread_time()
-        self._update_rates(arrival_counts)
+        self._update_rates(counters)
         return overview
 
-    def _summarize(self, stats: dict[str, Any]) -> QueueSummary:
+    def _summarize(self, stats: dict[str, Any], explain: bool) -> QueueSummary:
         name = stats["queue"]
+        stored, acked, failed = self._rates.get(name) or (None, None, None)
         return QueueSummary(
             name,
             stats["ready"],
             stats["in_flight"],
             stats["delayed"],
             stats["oldest_age_ms"],
-            self._rates.get(name),
+            stored,
             self._name,
+            *((acked, failed, *_get_diagnosis(stats)) if explain else ()),
         )
 
-    def _update_rates(self, arrival_counts: dict[str, int]) -> None:
-        """Compute the write rates since the previous sample, for use in the next response."""
+    def _update_rates(self, counters: dict[str, tuple[int, ...]]) -> None:
+        """Compute the rates since the previous sample, for use in the next response."""
         now_s = monotonic()
         elapsed_s = now_s - self._sampled_at_s
         if elapsed_s < MIN_RATE_INTERVAL_S:
             return
         self._rates = {
-            name: max(0, count - self._arrival_counts[name]) / elapsed_s
-            for name, count in arrival_counts.items()
-            if name in self._arrival_counts
+            name: [max(0, new - old) / elapsed_s for new, old in zip(counts, previous, strict=True)]
+            for name, counts in counters.items()
+            if (previous := self._counters.get(name))
         }
-        self._arrival_counts, self._sampled_at_s = arrival_counts, now_s
+        self._counters, self._sampled_at_s = counters, now_s
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         self._expiry_timer = asyncio.get_running_loop().call_later(RATE_EXPIRY_S, self._clear_rates)
 
     def _clear_rates(self) -> None:
-        self._arrival_counts, self._rates, self._expiry_timer = {}, {}, None
+        self._counters, self._rates, self._expiry_timer = {}, {}, None

@@ -52,8 +52,8 @@ class CreatedBatch(Struct, forbid_unknown_fields=True):
     duplicate: bool = False
 
 
-class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
-    """A message without a lease.
+class _Message(Struct, forbid_unknown_fields=True, kw_only=True):
+    """The fields that a message has both in a peek and in a delivery.
 
     Attributes:
         id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
@@ -87,7 +87,24 @@ class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
     topic: str = ""
 
 
-class Delivery(PeekedMessage, forbid_unknown_fields=True, kw_only=True):
+class PeekedMessage(_Message, forbid_unknown_fields=True, kw_only=True):
+    """A message without a lease.
+
+    Attributes:
+        sqs_id: The `MessageId` in the SQS API. A dead letter keeps that of its original. Example:
+            "6f1c20b0-5e10-41a2-8b3c-4d0004000001"
+        consumer: For a leased message, the holder's `X-Consumer` header or else its address, or
+            null if neither is known. The Python client sends its host and process ID. Example:
+            "worker-2:4711"
+        held_ms: For a leased message, the time since its delivery. Example: 4200
+    """
+
+    sqs_id: str = ""
+    consumer: str | None = None
+    held_ms: Size = 0
+
+
+class Delivery(_Message, forbid_unknown_fields=True, kw_only=True):
     """A leased message.
 
     Attributes:
@@ -113,13 +130,19 @@ class Deliveries(Struct, forbid_unknown_fields=True):
 
 
 class PeekedMessages(Struct, forbid_unknown_fields=True):
-    """Messages in the requested state. Ready messages are listed in delivery order.
+    """Messages in the requested state.
+
+    Ready messages are listed in delivery order, followed by those that wait for an earlier message
+    of their group. In-flight messages start with the one that has been held longest.
 
     Attributes:
         messages: The messages.
+        omitted: The number of further messages in this state, which exceed `max` or the size limit
+            of 4 MiB. It is absent if the list is complete. Example: 190
     """
 
     messages: list[PeekedMessage]
+    omitted: Size = 0
 
 
 class Acknowledged(Struct, forbid_unknown_fields=True):
@@ -225,6 +248,15 @@ class QueueStats(Struct, forbid_unknown_fields=True):
         waiting_consumers: The number of long polls and subscriptions that wait for a message.
             Example: 0
         arrived: The number of messages stored since the current owner took over. Example: 950
+        acked: The number of messages acknowledged since then. Example: 936
+        failed: The number of nacks and expired leases since then. Example: 3
+        consumers: The number of consumers that wait for a message or hold one. Busy HTTP and SQS
+            clients count once for each address or `X-Consumer` header. Example: 2
+        due_age_ms: How long the oldest message has been due, or 0 if none is. Example: 4200
+        stalled_ms: How long the queue has had due messages but no ack. It is 0 if no message is
+            ready, and for dead letters without a consumer. Example: 150
+        cause: One sentence with the evident cause of a backlog, or null. The wording can change.
+            Example: "No consumer is receiving from this queue."
         settings: The queue's settings.
         partition: The number of the partition, from 0 to 63. Example: 11
         owner: The address of the node that leads the partition, or null during an election.
@@ -248,6 +280,13 @@ class QueueStats(Struct, forbid_unknown_fields=True):
     owner: str | None
     replicas: list[str]
     epoch: Size
+    # These fields are absent while a node of 0.6.0 owns the queue.
+    acked: Size = 0
+    failed: Size = 0
+    consumers: Size = 0
+    due_age_ms: Size = 0
+    stalled_ms: Size = 0
+    cause: str | None = None
 
 
 class QueueList(Struct, forbid_unknown_fields=True):

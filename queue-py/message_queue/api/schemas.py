@@ -31,6 +31,7 @@ from message_queue.core.operations import (
     Publish,
     QueuePatterns,
     Response,
+    Ticket,
 )
 from message_queue.vendor.nodekit.formats import encoding
 from message_queue.vendor.nodekit.http import json_body, request
@@ -528,7 +529,7 @@ def _with_trace_context(message: NewMessage, trace: dict[str, str]) -> NewMessag
     return replace(message, headers=_json.encode(trace | headers))
 
 
-def parse_consume(query: ConsumeQuery | NextBody) -> Consume:
+def parse_consume(query: ConsumeQuery | NextBody, consumer: str) -> Consume:
     """Convert a consume query or an ack's `next` into an operation, or raise `ApiError` (400)."""
     return Consume(
         check_name(query.queue, "queue"),
@@ -536,6 +537,7 @@ def parse_consume(query: ConsumeQuery | NextBody) -> Consume:
         query.max is not None,
         query.wait_ms,
         query.visibility_ms,
+        ticket=Ticket(name=consumer),
         whole_groups=query.whole_groups,
     )
 

@@ -45,6 +45,8 @@ class NodeStatus(Struct):
         owned_partitions: The number of partitions that the node leads. Example: 21
         peers_connected: The number of connected peers. Example: 2
         messages: The number of messages in the queues that the node leads. Example: 14
+        traffic: The sums of `arrived`, `acked` and `failed` over those queues. Example: {"arrived":
+            950, "acked": 936, "failed": 3}
         changes: A counter that increases whenever one of those queues may have changed. Example:
             980
         message_memory_bytes: The memory that counts toward `--memory_bytes`. Example: 65536
@@ -65,6 +67,7 @@ class NodeStatus(Struct):
     owned_partitions: int
     peers_connected: int
     messages: int
+    traffic: dict[str, int]
     changes: int
     message_memory_bytes: int
     disk: str

@@ -40,6 +40,7 @@ from message_queue.api.acks import (
     pending_ack_from_item,
     settle,
 )
+from message_queue.api.consumer_names import consumer_name
 from message_queue.api.frames import (
     AckItem,
     Cid,
@@ -146,7 +147,9 @@ class Streams:
         if self._closed or len(self._open) >= MAX_STREAMS:
             reason = "Node is stopping" if self._closed else "Too many streams"
             raise ApiError(503, reason, headers={"Retry-After": "1"}, definite=True)
-        stream = _Stream(self, access.scope(request.headers))
+        stream = _Stream(
+            self, access.scope(request.headers), consumer_name(request.headers, request.remote)
+        )
         self._open.add(stream)
         try:
             return await stream.run(request, self._max_bytes, access)
@@ -217,7 +220,8 @@ class Streams:
 class _Stream:
     """One WebSocket connection. All methods run on the event loop."""
 
-    def __init__(self, streams: Streams, scope: Scope = UNLIMITED) -> None:
+    def __init__(self, streams: Streams, scope: Scope = UNLIMITED, name: str = "") -> None:
+        self._name = name
         self._scope = scope
         self._patterns = scope.patterns
         self._ws: WebSocket
@@ -448,7 +452,7 @@ class _Stream:
         self._check_name(item.queue, "queue")
         body = b'{"status":"subscribed"}'
         self._respond(item.cid, Response(200, body))
-        self._subscriptions[item.cid] = Subscriber(item, self._feed, self._on_task_done)
+        self._subscriptions[item.cid] = Subscriber(item, self._name, self._feed, self._on_task_done)
 
     def _get_subscription(self, cid: Cid) -> Subscriber:
         subscription = self._subscriptions.get(cid)

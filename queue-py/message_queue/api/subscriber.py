@@ -18,6 +18,7 @@ class Subscriber:
     def __init__(
         self,
         item: SubscribeItem,
+        name: str,
         feed: Callable[[Subscriber], Coroutine[Any, Any, None]],
         on_done: Callable[[asyncio.Task[None]], None],
     ) -> None:
@@ -27,6 +28,7 @@ class Subscriber:
         """Whether the task is waiting for credit."""
         self._item = item
         """The client's request, with the options and the initial credit."""
+        self._name = name
         self._deliveries = 0
         self._credit_added = asyncio.Event()
         self.task = asyncio.create_task(feed(self), name=f"feed of {item.queue}")
@@ -62,7 +64,7 @@ class Subscriber:
     def next_consume(self) -> Consume:
         """Return the long poll that requests as many messages as there is credit for."""
         item = self._item
-        ticket = Ticket(item.consumer, self._deliveries + 1) if item.consumer else None
+        ticket = Ticket(item.consumer or 0, self._deliveries + 1, 0, self._name)
         return Consume(
             item.queue, self.credit, True, MAX_WAIT_MS, item.visibility_ms, item.prefetch, ticket
         )

@@ -29,18 +29,29 @@ REDRIVE_STALL_S = 5.0
 PURGE_WAIT_S = 60.0
 """How long a node may need to remove a large queue's messages."""
 MAX_PREVIEW_CHARS = 60
+_DETAILS = ("group_id", "consumer", "held_ms", "source", "nack_reason", "sqs_id")
+"""The columns that `peek` shows if a message has them."""
 _SETTINGS = ("visibility_ms", "max_deliveries", "dead_letter", "retention_ms", "max_length")
 
 
-@main.command(short_help="List the queues and their message counts.")
+@main.command(short_help="List the queues, and explain their backlogs.")
 @connection_options
 @commands.as_json
-def queues(url: tuple[str, ...], token: Token | None, as_json: bool) -> None:
-    """List the queues and their message counts."""
-    rows = commands.run_or_exit(admin_client.list_all(url, "queues", token, commands.tls_context()))
-    terminal.print_table(
-        ("queue", "ready", "in_flight", "delayed", "dead", "owner"), rows, always_json=as_json
-    )
+@click.argument("queue", required=False)
+def queues(url: tuple[str, ...], token: Token | None, as_json: bool, queue: str | None) -> None:
+    """List all queues, or only QUEUE, with the evident cause of each backlog.
+
+    ARRIVED, ACKED and FAILED count from the time at which the queue's owner took over. FAILED is
+    the number of nacks and expired leases.
+    """
+    if queue is None:
+        tls = commands.tls_context()
+        rows = commands.run_or_exit(admin_client.list_all(url, "queues", token, tls))
+    else:
+        rows = [call(url, token, "GET", path_of("queues", queue))]
+    counts = ("queue", "ready", "in_flight", "delayed", "dead", "owner")
+    activity = ("arrived", "acked", "failed", "consumers", "cause")
+    terminal.print_table(counts + activity, rows, always_json=as_json)
 
 
 def _setting_option(
@@ -180,18 +191,27 @@ def peek(
 ) -> None:
     """Show the next messages of QUEUE, which stay in the queue.
 
-    The table shortens long bodies. Use --json for whole messages with their headers.
+    An in-flight message shows its consumer and how long that consumer has held it. A dead letter
+    shows the reason of its last nack. The table shortens long bodies. Use --json for whole messages
+    with their headers.
     """
     call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     query = {"max": str(count), "state": state}
-    messages = call(url, token, "GET", path_of("queues", queue, "peek"), query=query)["messages"]
+    response = call(url, token, "GET", path_of("queues", queue, "peek"), query=query)
+    messages = response["messages"]
     if not as_json:
         for message in messages:
             text = terminal.as_text(message["body"])
             message["body"] = (
                 text if len(text) <= MAX_PREVIEW_CHARS else text[:MAX_PREVIEW_CHARS] + "..."
             )
-    terminal.print_table(("id", "attempt", "enqueued_at", "body"), messages, always_json=as_json)
+    details = [name for name in _DETAILS if any(name in message for message in messages)]
+    columns = ("id", "attempt", "enqueued_at", "body", *details)
+    terminal.print_table(columns, messages, always_json=as_json)
+    if omitted := response.get("omitted"):
+        limit = "--max" if len(messages) == count else "the size of a response"
+        summary = f"Showing {len(messages):,} of {len(messages) + omitted:,} messages"
+        terminal.echo(f"{summary}, limited by {limit}.", error=True)
 
 
 @main.command(short_help="Remove all messages of a queue.")

@@ -13,11 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import socket
 import time
 from contextlib import suppress
 from typing import Protocol, cast
+from urllib.parse import quote
 
 import msgspec
 from websockets import http11
@@ -285,6 +287,8 @@ class Link(asyncio.BufferedProtocol):
         request = self._protocol.connect()
         del request.headers["Host"]
         request.headers.update(self.node.headers(self.token))
+        host = quote(socket.gethostname().partition(".")[0], errors="replace")
+        request.headers["X-Consumer"] = f"{host[:64]}:{os.getpid()}"
         self._protocol.send_request(request)
         self._write()
 

@@ -90,6 +90,8 @@ class Ticket(Struct, frozen=True, array_like=True, gc=False):
     """The position of this delivery among those sent to `consumer`, starting at 1."""
     forward: Count = 0
     """A random number for one attempt to forward the request, or 0. The router sets it."""
+    name: str = ""
+    """The consumer's name, which is only displayed. Nodes of 0.6.0 ignore it."""
 
 
 @final
@@ -471,6 +473,8 @@ class Response(Struct, frozen=True, array_like=True):
     retry_after_s: int = 0
     messages: int = 0
     """The number of messages stored or leased, so that a forwarding node need not parse the body.
+
+    For a `Peek`, it is the number of messages that were omitted.
     """
     receipt: str = ""
     """For a delivery of several messages, a receipt that acks all of them (see `SettleRuns`)."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from heapq import nlargest
+from heapq import nlargest, nsmallest
 from operator import attrgetter
 from typing import Any
 
@@ -17,6 +17,7 @@ import msgspec
 
 from message_queue.api.responses import error_response
 from message_queue.core.delivery.message import Settings, default_settings
+from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.operations import (
     ChangeRing,
     Configure,
@@ -43,7 +44,11 @@ LEADERLESS_GRACE_S = 1.5
 """How long a partition may lack a leader, as in a failover, before the node is not ready."""
 MAX_DEAD_LETTER_CHAIN = 16
 MAX_QUEUES_IN_METRICS = 100
-"""A node exports per-queue metrics only for this many of its deepest queues and subscriptions."""
+"""A node exports per-queue metrics only for this many of its deepest queues and subscriptions.
+
+It adds as many of the queues with ready messages whose last ack is oldest, so that a short queue
+that has stalled raises an alert too.
+"""
 _peek_decoder = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
 """Bodies are left undecoded, because they can contain numbers that do not fit in a float."""
 
@@ -223,6 +228,7 @@ class NodeService:
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         node = self._node
+        activities = [queue.activity for queue in self._queues_led()]
         return {
             "id": node.config.node_id,
             "addr": str(node.config.public_addr),
@@ -235,6 +241,10 @@ class NodeService:
             "owned_partitions": len(node.leaders),
             "peers_connected": node.metrics.peers_connected,
             "messages": sum(leader.machine.queues.table.held for leader in node.leaders.values()),
+            "traffic": {
+                name: sum(map(attrgetter(name), activities))
+                for name in ("arrived", "acked", "failed")
+            },
             "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
             "disk": node.disk.problem or "ok",
@@ -248,18 +258,25 @@ class NodeService:
         return self._current_metrics().as_json()
 
     def metrics_prometheus(self) -> bytes:
-        """Return the metrics in the Prometheus text format, with series for the deepest queues."""
-        leaders = self._node.leaders
-        queues_led = [
-            leader.machine.queues.table.by_name[name]
-            for leader in leaders.values()
-            for name in leader.queue_names()
-        ]
+        """Return the metrics in the Prometheus text format, with series for some of the queues."""
+        leaders, queues_led = self._node.leaders, self._queues_led()
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
-        stats = [leaders[partition_of(queue.name)].queue_stats(queue.name) for queue in deepest]
+        waiting = [
+            queue for queue in queues_led if queue.ready_count and not queue.has_dead_letters
+        ]
+        stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
+        names = dict.fromkeys(queue.name for queue in deepest + stalled)
+        stats = [leaders[partition_of(name)].queue_stats(name) for name in names]
         return self._current_metrics().as_prometheus(
             stats, len(queues_led), self._pending_by_topic()
         )
+
+    def _queues_led(self) -> list[QueueState]:
+        return [
+            leader.machine.queues.table.by_name[name]
+            for leader in self._node.leaders.values()
+            for name in leader.queue_names()
+        ]
 
     def _pending_by_topic(self) -> dict[str, dict[str, int]]:
         """Return the pending messages of the subscriptions that lag most, by topic and queue."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from message_queue.api.consumer_names import consumer_name
 from message_queue.api.responses import ONE_ACKED
 from message_queue.api.service import NODE_STOPPING, Delivered, Service, poll
 from message_queue.core.ids import parse_id
@@ -21,6 +22,7 @@ from message_queue.core.operations import (
     Extend,
     Response,
     Settle,
+    Ticket,
     ack_statuses_decoder,
 )
 from message_queue.core.placement.ring import partition_of
@@ -99,7 +101,7 @@ class ReceiveActions:
         options = self._cache.get(queue)
         if options is None:
             return self._receive_uncached(request, queue, params)
-        operation = _build_consume(queue, params, options)
+        operation = _build_consume(request, queue, params, options)
         if not request.http_request.is_open:
             return None
         delivered = (
@@ -123,7 +125,7 @@ class ReceiveActions:
             request.respond({})  # For the same reason as in `poll`.
             return
         await self._wait_and_deliver(
-            request, _build_consume(queue, params, options), params, options
+            request, _build_consume(request, queue, params, options), params, options
         )
 
     async def _wait_and_deliver(
@@ -239,7 +241,9 @@ class ReceiveActions:
         return queue
 
 
-def _build_consume(queue: str, params: ReceiveMessage, options: QueueOptions) -> Consume:
+def _build_consume(
+    request: SqsRequest, queue: str, params: ReceiveMessage, options: QueueOptions
+) -> Consume:
     if not 1 <= params.MaxNumberOfMessages <= MAX_MESSAGES:
         reason = f"Must be between 1 and {MAX_MESSAGES}, if provided."
         raise invalid_value(params.MaxNumberOfMessages, "MaxNumberOfMessages", reason)
@@ -254,8 +258,15 @@ def _build_consume(queue: str, params: ReceiveMessage, options: QueueOptions) ->
             reason = f"Must be between 0 and {MAX_VISIBILITY_S}, if provided."
             raise invalid_value(params.VisibilityTimeout, "VisibilityTimeout", reason)
         visibility_ms = params.VisibilityTimeout * 1000
+    ticket = Ticket(name=consumer_name(request.http_request.headers, request.http_request.remote))
     return Consume(
-        queue, params.MaxNumberOfMessages, True, wait_ms, visibility_ms, whole_groups=True
+        queue,
+        params.MaxNumberOfMessages,
+        True,
+        wait_ms,
+        visibility_ms,
+        ticket=ticket,
+        whole_groups=True,
     )
 
 

@@ -24,7 +24,8 @@ def test_deepest_queues_have_depth_and_age_metrics(
     monkeypatch.setattr("message_queue.node.service.MAX_QUEUES_IN_METRICS", 2)
 
     async def scenario(world: World) -> str:
-        for queue, count in (("small", 1), ("jobs", 5), (SPECIAL_NAME, 3)):
+        await world.request("POST", "/produce", {"queue": "small", "body": 1, "delay_ms": 60_000})
+        for queue, count in (("jobs", 5), (SPECIAL_NAME, 3)):
             await world.produce(queue, count)
         await world.request("POST", "/produce", {"queue": "jobs", "body": 1, "delay_ms": 60_000})
         await world.request("GET", "/consume?queue=jobs&max=2")

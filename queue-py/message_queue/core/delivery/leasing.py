@@ -65,7 +65,9 @@ class Leases:
             and receipt == Receipt(entry.epoch, entry.attempt)
         ):
             return Verdict.NOT_LEASED
-        self._table.transition(self._table.by_name[entry.queue], entry, SETTLING)
+        queue = self._table.by_name[entry.queue]
+        queue.activity.acked += 1
+        self._table.transition(queue, entry, SETTLING)
         return DONE
 
     def settle_leased(self, lsns: Sequence[int], receipts: Sequence[str | None]) -> bool:
@@ -85,7 +87,9 @@ class Leases:
             entries.append(entry)
         for entry in entries:
             if entry.state is LEASED:  # An ID may be listed twice.
-                self._table.transition(self._table.by_name[entry.queue], entry, SETTLING)
+                queue = self._table.by_name[entry.queue]
+                queue.activity.acked += 1
+                self._table.transition(queue, entry, SETTLING)
         return True
 
     def settle_span(
@@ -114,6 +118,7 @@ class Leases:
         if self._is_stale(receipt, Receipt(batch.epoch, 1)):
             return Verdict.OVERTAKEN
         self._table.set_settling(self._table.split_batch(batch, first, last), settling=True)
+        self._table.by_name[batch.queue].activity.acked += last + 1 - first
         return DONE
 
     def unsettle_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
@@ -201,6 +206,9 @@ class Leases:
         if type(entry) is not MessageEntry:
             return entry
         queue = self._table.by_name[entry.queue]
+        if entry.state is LEASED:
+            queue.activity.failed += 1
+            queue.activity.nacked_ms = now_ms
         if entry.state is LEASED and queue.is_exhausted(entry):
             self._table.begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):

@@ -263,7 +263,7 @@ class PartitionMachine:
                 and count_new(op, self.dedupe_window, now_ms) > free_slots
             ):
                 state = self.queues.table.by_name.get(queue)
-                return QueueFull(queue, limit, 0 if state is None else state.arrived)
+                return QueueFull(queue, limit, 0 if state is None else state.activity.arrived)
         produce_batch = self._batched[-1] if self._batched else None
         if (
             type(produce_batch) is not ProduceBatch

@@ -324,7 +324,6 @@ class Counts(msgspec.Struct, frozen=True):
     bytes: int
     oldest_ms: int | None
     waiters: int
-    arrived: int = 0
 
 
 # Stored metadata

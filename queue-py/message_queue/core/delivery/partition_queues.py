@@ -87,7 +87,6 @@ class PartitionQueues:
         if entry.lsn in self.table.entries or queue.backlog.has(entry.lsn, entry.priority):
             return
         queue.used = True
-        queue.arrived += 1
         self.table.add_entry(queue, entry, queue.arrivals)
         if entry.group is not None:
             group = queue.groups.get(entry.group)
@@ -122,6 +121,7 @@ class PartitionQueues:
         delivered next. A topic's log has no consumers and uses only the backlog.
         """
         queue = self.table.get_or_create_queue(meta.queue)
+        queue.activity.arrived += len(bodies)
         deliver_next = (
             len(bodies) == 1
             and keep_bodies
@@ -137,7 +137,6 @@ class PartitionQueues:
                 self.put(build_entry(lsn, meta, body if keep_bodies else None, len(body)), now_ms)
             return
         queue.used = True
-        queue.arrived += len(bodies)
         queue.backlog.add_run(first, len(bodies), meta.priority, sum(map(len, bodies)))
         if queue.settings.retention_ms is not None and queue.name not in self.retention.due_ms:
             self.retention.watch(queue)
@@ -184,6 +183,7 @@ class PartitionQueues:
                 self.dispatcher.advance_group(queue, entry.group, entry, now_ms)
         for queue in affected_queues.values():
             queue.compact()
+            queue.activity.update(now_ms)
             if not queue.held and len(table.by_name) > MAX_IDLE_QUEUES:
                 queue.used = False
                 table.drop_if_idle(queue)

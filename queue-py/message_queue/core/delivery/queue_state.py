@@ -7,14 +7,17 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import NamedTuple
 
+from message_queue.core.delivery.activity import Activity
 from message_queue.core.delivery.backlog import (
     Backlog,
     ReadyList,
 )
 from message_queue.core.delivery.message import (
     BEHIND,
+    DEAD_SUFFIX,
     GONE,
     LEASED,
+    READY,
     SETTLING,
     MessageEntry,
     State,
@@ -91,13 +94,14 @@ class QueueState:
 
     __slots__ = (
         "activated",
+        "activity",
         "arrivals",
-        "arrived",
         "backlog",
         "bytes",
         "configured",
         "counts",
         "groups",
+        "has_dead_letters",
         "name",
         "purges",
         "ready",
@@ -122,8 +126,9 @@ class QueueState:
         """The number of active messages in each state."""
         self.bytes = 0
         """The total body size of the active messages."""
-        self.arrived = 0
-        """The number of messages added during this epoch."""
+        self.activity = Activity()
+        self.has_dead_letters: bool | None = name.endswith(DEAD_SUFFIX) or None
+        """Whether this is a dead-letter queue, or None until one of its messages was examined."""
         self.groups: dict[str, Group] = {}
         """The groups that hold a message, by group ID."""
         self.waiters: OrderedDict[int, Waiter] = OrderedDict()
@@ -137,6 +142,11 @@ class QueueState:
     def held(self) -> int:
         """The number of messages in any state."""
         return sum(self.counts) + self.backlog.held
+
+    @property
+    def ready_count(self) -> int:
+        """The number of messages that wait for a consumer or for their turn in their group."""
+        return self.counts[READY] + self.counts[BEHIND] + self.backlog.count
 
     def entries(self) -> Iterator[MessageEntry]:
         """Iterate over all entries, which may include some that are GONE."""
@@ -165,6 +175,7 @@ class QueueState:
 
     def expire_lease(self, entry: MessageEntry) -> bool:
         """Record that an entry's lease expired. Return True if it must be dead-lettered now."""
+        self.activity.failed += 1
         if entry.prefetched:
             entry.unseen += 1
         if self.is_exhausted(entry):

@@ -46,7 +46,7 @@ from message_queue.core.operations import Ticket
 
 ENTRY_BYTES = 640
 """The measured memory overhead of an entry, in addition to its body."""
-QUEUE_BYTES = 3200
+QUEUE_BYTES = 3400
 """The measured memory overhead of a queue, in addition to its messages."""
 MIN_ACTIVATED = 64
 MAX_ACTIVATED = 256
@@ -147,14 +147,31 @@ class QueueTable:
         if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
             times.append(index_entry.enqueued_ms)
         return Counts(
-            ready=by_state[READY] + by_state[BEHIND] + backlog.count,
+            ready=queue.ready_count,
             in_flight=by_state[LEASED] + by_state[SETTLING] + backlog.purging,
             delayed=by_state[DELAYED],
             bytes=queue.bytes + backlog.bytes + backlog.purging_bytes,
             oldest_ms=min(times, default=None),
             waiters=len(queue.waiters),
-            arrived=queue.arrived,
         )
+
+    def deliveries(self, queue: QueueState) -> Iterator[Leased]:
+        """Yield the messages of a queue that have been delivered at least once."""
+        if queue.counts[LEASED]:
+            yield from (batch for batch in self.in_flight if batch.queue == queue.name)
+        is_shorter = sum(queue.counts) < len(self.delivered)
+        for entry in queue.entries() if is_shorter else self.delivered.values():
+            if entry.queue == queue.name and entry.lsn in self.delivered:
+                yield entry
+
+    def due_times(self, queue: QueueState, deliveries: Iterable[Leased]) -> Iterator[int]:
+        """Yield the times at which `deliveries` and the first waiting messages became due."""
+        heads = [*islice(queue.arrivals, 1), *islice(queue.activated, 1), queue.ready.peek()]
+        for item in (*deliveries, *[head for head in heads if head and head.state is READY]):
+            yield max(item.enqueued_ms, item.ready_at_ms if type(item) is MessageEntry else 0)
+        oldest = queue.backlog.oldest()
+        if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
+            yield index_entry.enqueued_ms
 
     @property
     def held(self) -> int:
@@ -332,7 +349,9 @@ class QueueTable:
         The last item may be a batch that takes the total beyond `limit`.
         """
         queue = self.by_name.get(queue_name)
-        held = (entry for entry in queue.entries() if entry.state in states) if queue else ()
+        if queue is None or not any(queue.counts[state] for state in states):
+            return []
+        held = (entry for entry in queue.entries() if entry.state in states)
         items: list[Leased] = list(islice(held, limit))
         messages = len(items)
         for batch in self.in_flight if LEASED in states else ():

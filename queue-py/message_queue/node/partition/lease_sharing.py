@@ -43,6 +43,6 @@ class LeaseSharing:
                 continue
             leases = leader.machine.leases(repeat=now_ms < self._repeat_until_ms)
             if leases is not None:
-                # Share large lease tables less often, to stay below about 1 MB/s per partition.
-                self._due_ms[partition] = now_ms + len(leases) // 1000
+                # Share large lease tables less often, to stay below 1.5 MB/s per partition.
+                self._due_ms[partition] = now_ms + len(leases) // 1500
                 yield partition, leases

@@ -16,12 +16,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Protocol
 
 import msgspec
-from msgspec.structs import replace
 
 from message_queue.api.rendering import (
     Slice,
@@ -40,7 +39,7 @@ from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
 from message_queue.core.delivery.inbox import NoSpace, TopicInbox
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX, State
+from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX
 from message_queue.core.delivery.results import (
     NoSuchTopic,
     Result,
@@ -50,7 +49,6 @@ from message_queue.core.delivery.topics import Matches
 from message_queue.core.ids import message_id
 from message_queue.core.messages import DiskState
 from message_queue.core.operations import (
-    MAX_RESPONSE_BYTES,
     Cancel,
     ChangeRing,
     Configure,
@@ -87,6 +85,7 @@ from message_queue.node.partition.body_reader import BodyReader, ReadAhead
 from message_queue.node.partition.dead_letters import DeadLetterMover
 from message_queue.node.partition.drop_reporter import DropReporter
 from message_queue.node.partition.export import export_page
+from message_queue.node.partition.inspection import Inspector
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.purging import Purger
 from message_queue.node.partition.queue_keeper import QueueKeeper
@@ -111,10 +110,6 @@ PURGE_WAIT_MS = 1_500
 
 Deliverable messages may be queued behind them.
 """
-PEEK_STATES = {
-    "in_flight": frozenset({State.LEASED, State.SETTLING}),
-    "delayed": frozenset({State.DELAYED}),
-}
 _NEVER_MS = 1 << 62
 _NO_CONTENT = Response(204)
 _UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
@@ -208,6 +203,7 @@ class PartitionLeader:
         self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
         self._read_ahead = ReadAhead(self.reader, node.memory, node.spawn)
+        self._inspector = Inspector(self.reader, node.cluster_ms, node.spawn)
         self._loop = asyncio.get_running_loop()
         self._token = 0
         self._due_ms: int | None = None
@@ -374,7 +370,9 @@ class PartitionLeader:
             return None
         if isinstance(op, Export):
             return await export_page(self, op)
-        return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
+        if isinstance(op, Peek):
+            return await self._inspector.peek(op) or _UNREADABLE
+        return await self.mover.redrive(op)
 
     def _wait_for_commit(
         self, token: int, done: ResponseCallback, logged_op: Operation | None = None
@@ -730,43 +728,4 @@ class PartitionLeader:
 
     def queue_stats(self, queue: str) -> dict[str, object]:
         """Return a queue's statistics in the format of `GET /queues`."""
-        counts = self.machine.queues.table.counts(queue)
-        now_ms = self.node.cluster_ms()
-        age_ms = max(0, now_ms - counts.oldest_ms) if counts.oldest_ms is not None else None
-        return {
-            "queue": queue,
-            "ready": counts.ready,
-            "in_flight": counts.in_flight,
-            "delayed": counts.delayed,
-            "oldest_age_ms": age_ms,
-            "bytes": counts.bytes,
-            "waiting_consumers": counts.waiters,
-            "arrived": counts.arrived,
-            "partition": self.partition,
-            "settings": self.machine.queues.table.settings(queue),
-        }
-
-    async def _peek(self, op: Peek) -> Response:
-        table, limit = self.machine.queues.table, op.limit
-        entries: Sequence[Leased] = (
-            table.browse(op.queue, limit)
-            if op.state == "ready"
-            else table.browse_held(op.queue, PEEK_STATES[op.state], limit)
-        )
-        size = 0
-        for index, item in enumerate(entries):
-            size += item.body_bytes
-            if index and size > MAX_RESPONSE_BYTES:
-                entries = entries[:index]
-                break
-        slices = await self.reader.slices(entries)
-        if slices is None:
-            return _UNREADABLE
-        for position, message_slice in enumerate(slices):  # The last slice may exceed the limit.
-            slices[position] = replace(
-                message_slice,
-                first=self.machine.tags.tagged(message_slice.first),
-                bodies=message_slice.bodies[:limit],
-            )
-            limit -= len(message_slice.bodies)
-        return Response(200, render_messages(self.partition, slices, with_receipt=False))
+        return self._inspector.queue_stats(queue)

@@ -38,6 +38,8 @@ def queue_stats(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
         "delayed": 0,
         "oldest_age_ms": age_ms,
         "arrived": ready,
+        "acked": 0,
+        "failed": 0,
     }
 
 

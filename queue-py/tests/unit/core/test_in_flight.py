@@ -65,7 +65,7 @@ def test_browsing_in_flight_messages_changes_nothing() -> None:
     assert [entry.lsn for entry in browsed] == list(range(1, COUNT - 4))
     assert queues.table.browse_held("q", frozenset({State.DELAYED}), 100) == []
     assert queues.table.browse_held("another", in_flight_states, 100) == []
-    assert (queues.table.counts("q").in_flight, queues.table.counts("q").arrived) == (
+    assert (queues.table.counts("q").in_flight, queues.table.by_name["q"].activity.arrived) == (
         COUNT - 5,
         COUNT,
     )

@@ -1,0 +1,115 @@
+"""The explanation of a queue's backlog: its consumers, its age and the evident cause.
+
+Everything is derived on request from the leases, the long polls and the queue's `Activity`. The
+leader has no register of consumers, because HTTP and SQS clients never disconnect from a queue, and
+a stream can end at another node.
+
+A cause never names a group. A group's ID is application data, and a token that may not peek at
+messages can read the cause.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from operator import attrgetter
+
+from message_queue.core.delivery.in_flight import Leased
+from message_queue.core.delivery.message import BEHIND, DELAYED, LEASED, READY
+from message_queue.core.delivery.queue_state import QueueState
+from message_queue.core.delivery.queue_table import QueueTable
+
+MAX_INSPECTED = 5000
+"""The number of a queue's deliveries that one request examines."""
+BRIEF_MS = 1000
+"""A wait of a message, or a gap between a consumer's requests, that needs no explanation."""
+QUIET_MS = 5000
+"""How long consumers may settle nothing before that is reported."""
+
+
+def holder_of(item: Leased) -> str | None:
+    """Return the name of a lease's consumer. Nodes of 0.6.0 do not pass it on."""
+    return (item.ticket.name or None) if item.ticket is not None else None
+
+
+def _format_duration(duration_ms: int) -> str:
+    seconds = max(0, duration_ms) // 1000
+    if seconds < 120:
+        return f"{seconds} s"
+    return f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"
+
+
+class Diagnosis:
+    """The state of a queue's work at `now_ms`, as seen by a leader since `since_ms`.
+
+    Attributes:
+        consumers: The number of consumers that wait for a message, hold one or have just settled
+            one. This is a lower bound, because busy HTTP clients with one name count only once.
+        due_age_ms: How long the oldest message has been due, or 0 if none is.
+        stalled_ms: How long the queue has had due messages but no ack, or 0 if none is ready.
+    """
+
+    def __init__(self, table: QueueTable, queue: QueueState, since_ms: int, now_ms: int) -> None:
+        self._queue, self._since_ms, self._now_ms = queue, since_ms, now_ms
+        activity = queue.activity
+        activity.update(now_ms)
+        self._quiet_ms = now_ms - max(activity.acked_ms, activity.nacked_ms)
+        """The time since a consumer last settled a message."""
+        deliveries = list(islice(table.deliveries(queue), MAX_INSPECTED))
+        leases = [item for item in deliveries if item.state is LEASED]
+        self._oldest_lease = min(leases, key=attrgetter("leased_ms"), default=None)
+        tickets = [item.ticket for item in (*leases, *queue.waiters.values())]
+        identities = {ticket and (ticket.name, ticket.consumer) for ticket in tickets}
+        is_served = queue.counts[LEASED] > 0 or self._quiet_ms < min(BRIEF_MS, now_ms - since_ms)
+        self.consumers = max(len(identities), len(queue.waiters), int(is_served))
+        self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries), default=now_ms))
+        without_ack_ms = max(0, now_ms - max(activity.acked_ms, since_ms))
+        self.stalled_ms = min(self.due_age_ms, without_ack_ms) if queue.ready_count else 0
+
+    def cause(self) -> str | None:
+        """Return one sentence with the cause of the backlog, or None if there is no evident one."""
+        queue, lease = self._queue, self._oldest_lease
+        if queue.counts[READY] or queue.backlog.count:
+            if not self.consumers:
+                return "No consumer is receiving from this queue."
+            if lease and min(self._quiet_ms, self._now_ms - lease.leased_ms) >= QUIET_MS:
+                return f"The consumers settle nothing: {self._describe_lease(lease, 'a message')}."
+        elif queue.counts[BEHIND] and (cause := self._describe_blocked_group()):
+            return cause
+        if self.due_age_ms >= BRIEF_MS and (cause := self._describe_rates()):
+            return cause
+        if lease and self._now_ms - lease.leased_ms > max(QUIET_MS, queue.settings.visibility_ms):
+            return f"A consumer is slow or hung: {self._describe_lease(lease, 'a message')}."
+        return None
+
+    def _describe_lease(self, lease: Leased, what: str) -> str:
+        duration = _format_duration(self._now_ms - lease.leased_ms)
+        return f"{holder_of(lease) or 'a consumer'} has held {what} for {duration}"
+
+    def _describe_blocked_group(self) -> str | None:
+        """Describe what the longest group waits for, unless that group is advancing. O(groups)."""
+        groups = filter(attrgetter("behind"), self._queue.groups.values())
+        group = max(groups, key=lambda group: len(group.behind) - group.gone, default=None)
+        if group is None or (head := group.head) is None:
+            return None
+        if head.state is DELAYED:
+            reason = "has failed, and is retried" if head.attempt else "is delayed, and is due"
+            duration = _format_duration(head.due_ms - self._now_ms)
+            return f"A group is blocked: its first message {reason} in {duration}."
+        lease = group.leased[-1] if group.is_locked(head) else head
+        if max(self._quiet_ms, self._now_ms - lease.leased_ms) < QUIET_MS:
+            return None
+        return f"A group is blocked: {self._describe_lease(lease, 'one of its messages')}."
+
+    def _describe_rates(self) -> str | None:
+        """Describe the recent traffic if the acks do not keep up with it."""
+        activity = self._queue.activity
+        start = activity.window_start
+        acked = activity.acked - start.acked
+        duration = _format_duration(self._now_ms - max(start.at_ms, self._since_ms))
+        if (failed := activity.failed - start.failed) > acked:
+            return f"There are more failures than acks: {failed:,} against {acked:,} in {duration}."
+        if (arrived := activity.arrived - start.arrived) > acked and self._queue.ready_count:
+            return (
+                f"There are more arrivals than acks: {arrived:,} against {acked:,} in {duration}."
+            )
+        return None

@@ -1,0 +1,139 @@
+"""A leader's responses to requests that only look at its queues: statistics and peeks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from itertools import islice
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from message_queue.api.rendering import Slice, render_message
+from message_queue.core.delivery.diagnosis import MAX_INSPECTED, QUIET_MS, Diagnosis, holder_of
+from message_queue.core.delivery.in_flight import InFlightBatch, Leased
+from message_queue.core.delivery.message import (
+    BEHIND,
+    DELAYED,
+    LEASED,
+    SETTLING,
+    MessageMeta,
+    decode_meta,
+)
+from message_queue.core.delivery.queue_state import QueueState
+from message_queue.core.ids import message_id, message_uuid, parse_id
+from message_queue.core.operations import MAX_RESPONSE_BYTES, Peek, Response
+from message_queue.node.partition.body_reader import BodyReader, Spawn
+
+_SOURCE_ID = re.compile(rb'"source_id":\s*"([\w-]+)"')
+
+
+def _source_id(provenance: bytes | None) -> str | None:
+    """Return the ID that a dead letter had in its source queue, or None for any other message."""
+    match = _SOURCE_ID.search(provenance or b"")
+    return match[1].decode() if match and parse_id(match[1].decode()) else None
+
+
+class Inspector:
+    """The source of statistics and peeks for one leadership. `clock` returns the cluster time."""
+
+    def __init__(self, reader: BodyReader, clock: Callable[[], int], spawn: Spawn) -> None:
+        self._reader, self._clock, self._spawn = reader, clock, spawn
+        self._machine = reader.machine
+        self._table = reader.machine.queues.table
+        self._since_ms = clock()
+        self._unclassified: dict[str, QueueState] = {}
+        """The queues that wait for `_classify`, which runs while there are any."""
+
+    def queue_stats(self, name: str) -> dict[str, object]:
+        """Return a queue's statistics in the format of `GET /queues`."""
+        counts, now_ms = self._table.counts(name), self._clock()
+        queue = self._table.by_name.get(name) or QueueState(name)  # It may vanish during a listing.
+        diagnosis = Diagnosis(self._table, queue, self._since_ms, now_ms)
+        if queue.has_dead_letters is None and diagnosis.stalled_ms >= QUIET_MS:
+            if not self._unclassified:
+                self._spawn(self._classify())
+            self._unclassified[name] = queue
+        is_parked = queue.has_dead_letters and not diagnosis.consumers
+        age_ms = max(0, now_ms - counts.oldest_ms) if counts.oldest_ms is not None else None
+        return {
+            "queue": name,
+            "ready": counts.ready,
+            "in_flight": counts.in_flight,
+            "delayed": counts.delayed,
+            "oldest_age_ms": age_ms,
+            "bytes": counts.bytes,
+            "waiting_consumers": counts.waiters,
+            "arrived": queue.activity.arrived,
+            "acked": queue.activity.acked,
+            "failed": queue.activity.failed,
+            "consumers": diagnosis.consumers,
+            "due_age_ms": diagnosis.due_age_ms,
+            "stalled_ms": 0 if is_parked else diagnosis.stalled_ms,
+            "cause": None if is_parked else diagnosis.cause(),
+            "partition": self._machine.partition,
+            "settings": queue.settings,
+        }
+
+    async def _classify(self) -> None:
+        """Find out which stalled queues hold dead letters, which normally have no consumer.
+
+        A dead-letter queue can have any name, and the settings that refer to it belong to other
+        partitions. Only its messages identify it, and their provenance may be only on disk.
+        """
+        while self._unclassified:
+            queue = next(iter(self._unclassified.values()))
+            lsn = entry.lsn if (entry := queue.ready.peek()) else queue.backlog.oldest()
+            for raw, _ in (await self._reader.read([] if lsn is None else [lsn])).values():
+                meta = decode_meta(raw)
+                source_id = _source_id(meta.provenance) if type(meta) is MessageMeta else None
+                queue.has_dead_letters = source_id is not None
+            del self._unclassified[queue.name]
+
+    async def peek(self, op: Peek) -> Response | None:
+        """Return messages without leasing them, or None if one of them cannot be read.
+
+        The response's `messages` is the number of messages that did not fit.
+        """
+        total = getattr(self._table.counts(op.queue), op.state)
+        items: list[Leased] = []
+        details: list[Mapping[str, object]] = []  # The fields to add to each message.
+        size = 0
+        for item in self._select(op):
+            size += item.body_bytes
+            if len(details) >= op.limit or (items and size > MAX_RESPONSE_BYTES):
+                break
+            items.append(item)
+            lease = {"consumer": holder_of(item), "held_ms": max(0, self._clock() - item.leased_ms)}
+            count = item.count if type(item) is InFlightBatch else 1
+            details += [lease if item.state is LEASED else {}] * count
+        slices = await self._reader.slices(items)
+        if slices is None:
+            return None
+        messages = (
+            replace(part, first=self._machine.tags.tagged(lsn), bodies=(body,))
+            for part in slices
+            for lsn, body in enumerate(part.bodies, part.first)
+        )
+        texts = list(islice(map(self._render, messages, details), op.limit))
+        return Response(200, b'{"messages":[%b]}' % b",".join(texts), messages=total - len(texts))
+
+    def _select(self, op: Peek) -> list[Leased]:
+        """Return the candidates for a peek in the order of the response."""
+        table = self._table
+        if op.state == "delayed":
+            return table.browse_held(op.queue, {DELAYED}, op.limit)
+        if op.state == "in_flight":
+            items = table.browse_held(op.queue, {LEASED, SETTLING}, MAX_INSPECTED)
+            return sorted(items, key=attrgetter("leased_ms"))
+        ready = table.browse(op.queue, op.limit)
+        return [*ready, *table.browse_held(op.queue, {BEHIND}, op.limit - len(ready))]
+
+    def _render(self, message: Slice, details: Mapping[str, object]) -> bytes:
+        partition = self._machine.partition
+        first_id = _source_id(message.pass_through.provenance) or message_id(
+            partition, message.first
+        )
+        fields = msgspec.json.encode({"sqs_id": message_uuid(first_id), **details})
+        return b"%b,%b" % (render_message(partition, message, with_receipt=False)[:-1], fields[1:])
