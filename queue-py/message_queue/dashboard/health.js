@@ -1,6 +1,10 @@
 // The queue's assessment of what clients get right now, for the dashboard's banner.
 
-import { pluralize } from "./kit.js";
+import { queueLink } from "./detail.js";
+import { formatDuration, html, pluralize } from "./kit.js";
+
+const STALLED_MS = 30_000;
+const MAX_STALLED = 3; // As in api/overview.py.
 
 /** `ring` is the response of GET /ring, `nodes` that of GET /nodes, and `isReady` the result of GET /readyz. */
 export function assessHealth(ring, nodes, isReady) {
@@ -33,4 +37,14 @@ export function assessHealth(ring, nodes, isReady) {
     return { level: "degraded", reason: `All queues are served, but ${down}, so another failure may stop them.`, action: restart };
   }
   return isReady ? { level: "healthy", reason: "All queues are served, and every node is reachable." } : undefined;
+}
+
+/** Describe the queues whose ready messages get no acks. `stalled` is that field of GET /overview. */
+export function findProblems(stalled = []) {
+  const stuck = stalled.filter((queue) => queue.stalled_ms >= STALLED_MS);
+  const others = stuck.length === MAX_STALLED ? ` Only the ${MAX_STALLED} longest waits are shown.` : "";
+  return stuck.map((queue) => ({
+    reason: html`${queueLink(queue.queue)} has ${pluralize(queue.ready, "ready message")}, and has had no ack for ${formatDuration(queue.stalled_ms)}. ${queue.cause}`,
+    action: queue === stuck.at(-1) && `Start a consumer, or check the one that holds the queue's in-flight messages.${others}`,
+  }));
 }

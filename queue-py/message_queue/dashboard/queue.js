@@ -1,36 +1,31 @@
 // The queue's dashboard. It shows the ring, the queues and the topics, or the details of the queue named in the URL fragment.
 
+import { History } from "./charts.js";
 import {
-  Frame, Live, Loader, MAX_ROWS, Spark, Stale, Table, confirmDialog, describePeerError, draw, focus, formatBytes,
-  formatDuration, formatNumber, formatTimestamp, html, nodeLink, parseUserValue, pluralize, redraw, runAction,
+  Frame, Live, Loader, Spark, Stale, Table, confirmDialog, describePeerError, draw, formatNumber, html, nodeLink,
+  parseUserValue, pluralize, redraw, runAction,
 } from "./kit.js";
-import { assessHealth } from "./health.js";
+import { QueueDetail, formatAge, queueLink } from "./detail.js";
+import { assessHealth, findProblems } from "./health.js";
 import { Ring, colorOf } from "./ring.js";
 import { Topics } from "./topics.js";
+import { Traffic, depth } from "./traffic.js";
 
 const HISTORY_LENGTH = 60; // number of depth samples kept per queue
-const INITIAL_PEEK_LIMIT = 20; // number of messages shown initially
-const MAX_INLINE_CHARS = 100; // longer JSON bodies are pretty-printed
-const MAX_PREVIEW_CHARS = 2000; // longer bodies are truncated until the user expands them
+const MAX_AGE_MS = 6000; // reload the queues after this time even without a change, because stuck work causes none
 const RING_REFRESH_EVENTS = 20; // reload the ring after this many metrics events, even without a change
 
 let nodes = []; // the status that each node reports
 let ring = null;
 let queues = { queues: [], matching: 0, messages: 0, at: 0 }; // the response of GET /overview, and the time at which it arrived
-let listQuery = { search: "", by: "depth" };
+let listQuery = { search: "", by: "depth", explain: true };
 let depths = new Map(); // queue name -> recent depth samples
 let highlighted = null; // address of the node under the mouse pointer
 let lastReplication = ""; // the replication counters of the last metrics ("figures") event, as JSON
 let eventCount = 0;
 let changes = ""; // the nodes' change counters when the queues were last loaded, or "" to force a reload
-
-let name = ""; // name of the open queue, or "" in the list view
-let detail = null; // statistics of the open queue
-let detailError = ""; // why the statistics could not be loaded
-let state = "ready"; // which of the open queue's messages are shown
-let messages = [];
-let peekLimit = INITIAL_PEEK_LIMIT;
-let expandedId = null; // ID of the message whose body is shown in full
+let detail = null; // the open queue, or null in the list view
+const history = new History({ maxGapMs: 8000 });
 
 const live = new Live({
   kinds: ["figures", "ring_change", "peer_up", "peer_down"],
@@ -56,18 +51,25 @@ const ringLoader = new Loader(async () => {
   return 450;
 });
 
-/** Reloads the nodes' status. The queues are reloaded only if a node reports that its queues have changed. */
+/** Reloads the nodes' status. The queues are reloaded if a node reports that its queues have changed. */
 const nodesLoader = new Loader(async () => {
   ({ nodes } = await live.request("nodes"));
+  history.record(countLeaderless() ? {} : Object.fromEntries(nodes.filter(({ status }) => status).map(({ id, status }) => [id, {
+    gauges: { messages: status.messages },
+    counters: status.traffic ?? { arrived: null, acked: null, failed: null }, // A node of 0.6.0 does not report it.
+    epoch: `${status.incarnation}/${status.owned_partitions}`,
+    clockMs: status.cluster_ms,
+  }])));
   const counters = nodes.map(({ status }) => [status?.incarnation, status?.owned_partitions, status?.changes]).join();
-  const activeLoader = name ? detailLoader : queuesLoader;
+  const activeLoader = detail?.loader ?? queuesLoader;
   if (!changes) await activeLoader.now();
-  else if (counters !== changes) activeLoader.soon();
-  if (!name && counters !== changes) topics.loader.soon();
+  else if (counters !== changes || isOld(detail?.stats)) activeLoader.soon();
+  else detail?.sample();
+  if (!queues.at || isOld(queues)) queuesLoader.soon(); // The banner needs the list in both views.
+  if (!detail && counters !== changes) topics.loader.soon();
   changes = counters;
-  const rows = name ? (detail ? [detail] : []) : queues.queues;
-  depths = new Map(rows.map((queue) => [queue.queue, depthHistory(queue).slice(-HISTORY_LENGTH)]));
-  return queues.cpu_ms > 10 && !name ? 2900 : 900; // Poll less often when listing the queues is expensive.
+  depths = new Map(queues.queues.map((queue) => [queue.queue, depthHistory(queue).slice(-HISTORY_LENGTH)]));
+  return queues.cpu_ms > 10 && !detail ? 2900 : 900; // Poll less often when listing the queues is expensive.
 });
 
 const queuesLoader = new Loader(async (isCurrent) => {
@@ -77,47 +79,29 @@ const queuesLoader = new Loader(async (isCurrent) => {
     for (const node of idle) delete response.missing?.[node]; // A node that leads no partition has no queues.
     queues = { ...response, at: performance.now() };
     // Keep polling, because no event reports that a rate has dropped or that a slow node has recovered.
-    if (response.queues.some((queue) => queue.stored_per_s) || Object.keys(response.missing).length) queuesLoader.soon();
+    const hasRates = response.queues.some((queue) => queue.stored_per_s || queue.acked_per_s || queue.failed_per_s);
+    if (!detail && (hasRates || Object.keys(response.missing).length)) queuesLoader.soon();
   }
   return Math.max(900, 300 * response.cpu_ms); // Use 0.3% of a core, which leaves some of the 1% budget for I/O and node status.
 });
 
-const detailLoader = new Loader(async (isCurrent) => {
-  if (!name) return 0; // The user has closed the queue in the meantime.
-  try {
-    const response = await live.request(path(name));
-    const peek = state === "dead" ? path(response.settings.dead_letter, `/peek?max=${peekLimit}`) : path(name, `/peek?max=${peekLimit}&state=${state}`);
-    const peeked = await live.request(peek, { verbatim: "body" });
-    if (isCurrent()) {
-      detail = { ...response, at: performance.now() };
-      messages = peeked.messages.map((message) => ({ ...message, body: formatBody(message.body) }));
-    }
-  } catch (error) {
-    if (!error.status) throw error;
-    if (error.status === 503) detailLoader.soon(); // The partition is changing leaders.
-    // Browsers remove "." and ".." from a URL path, even when they are percent-encoded.
-    if (isCurrent()) [detail, messages, detailError] = [null, [], /^\.\.?$/.test(name) ? "A browser cannot open a queue with this name" : error.message];
-  }
-  return Math.max(450, messages.reduce((sum, { body }) => sum + body.length, 0) / 200); // Poll less often when bodies are large.
-});
-
-const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
-const depth = (queue) => queue.ready + queue.in_flight + queue.delayed;
+const isOld = (response) => performance.now() - response?.at > MAX_AGE_MS;
 const depthHistory = (queue) => [...(depths.get(queue.queue) ?? []), depth(queue)];
-const age = (queue, at) => (queue.oldest_age_ms === null ? "" : formatDuration(queue.oldest_age_ms + performance.now() - at));
+const formatOptional = (value) => (Number.isFinite(value) ? formatNumber(value) : "");
 const countLeaderless = () => ring?.partitions.filter((partition) => !partition.owner).length ?? 0;
 const nameOf = (addr) => ring?.nodes.find((node) => node.addr === addr)?.id ?? addr;
 
 /** Show the queue named in the URL fragment, or the list view if the fragment is empty. */
 function openFromUrl() {
-  name = location.hash.slice(1);
+  let name = location.hash.slice(1);
   try {
     name = decodeURIComponent(name);
   } catch {
     // The fragment is not percent-encoded, for example "#50%". Use it as it is.
   }
-  [detail, detailError, state, messages, peekLimit] = [null, "", "ready", [], INITIAL_PEEK_LIMIT];
-  if (live.state === "live") (name ? detailLoader : queuesLoader).now();
+  detail?.close();
+  detail = name ? new QueueDetail(live, name) : null;
+  if (live.state === "live") (detail?.loader ?? queuesLoader).now();
   if (live.state === "live" && !name) topics.loader.now();
   scrollTo(0, 0);
   redraw();
@@ -177,18 +161,21 @@ const Queues = () => html`
     ${Object.entries(queues.missing ?? {}).map(([node, reason]) => html`<p class="warn">Cannot list the queues of ${node}: ${describePeerError(reason)}</p>`)}
     <${Table} label="queues" rows=${queues.queues} keyOf=${(queue) => queue.queue} total=${queues.matching} isLoaded=${queues.at > 0} empty="No queues yet. Sending a message creates one."
       search=${(search) => { listQuery = { ...listQuery, search }; queuesLoader.now(); }} columns=${[
-        sortableColumn("name", "Queue", { name: true, cell: ({ queue }) => html`<a href="#${encodeURIComponent(queue)}">${queue}</a>${queue.endsWith(".dead") && html` <span class="tag warn">dead letters</span>`}` }),
+        sortableColumn("name", "Queue", { name: true, cell: ({ queue, cause }) => html`
+          ${queueLink(queue)}${queue.endsWith(".dead") && html` <span class="tag warn">dead letters</span>`}
+          ${cause && html`<div class="cause warn">${cause}</div>`}` }),
         sortableColumn("depth", "Messages", { number: true, cell: (queue) => formatNumber(depth(queue)) }),
         { title: "Ready", number: true, secondary: true, cell: (queue) => formatNumber(queue.ready) },
         { title: "In flight", number: true, secondary: true, cell: (queue) => formatNumber(queue.in_flight) },
         { title: "Delayed", number: true, secondary: true, cell: (queue) => formatNumber(queue.delayed) },
-        sortableColumn("age", "Oldest", { number: true, cell: (queue) => age(queue, queues.at) }),
-        sortableColumn("rate", "Writes/s", { number: true, cell: (queue) => (queue.stored_per_s === null ? "" : formatNumber(queue.stored_per_s)) }),
+        sortableColumn("age", "Oldest", { number: true, cell: (queue) => formatAge(queue.oldest_age_ms, queues.at) }),
+        { title: "Consumers", number: true, secondary: true, cell: (queue) => formatOptional(queue.consumers) },
+        sortableColumn("rate", "Arrivals/s", { number: true, secondary: true, cell: (queue) => formatOptional(queue.stored_per_s) }),
+        { title: "Acks/s", number: true, cell: (queue) => formatOptional(queue.acked_per_s) },
+        { title: "Failures/s", number: true, secondary: true, cell: (queue) => formatOptional(queue.failed_per_s) },
         { title: "Trend", secondary: true, cell: (queue) => html`<${Spark} values=${depthHistory(queue)} label="Messages in ${queue.queue}" />` },
       ]} />
   </section>`;
-
-// --- Queue details -----------------------------------------------------------------------------------
 
 async function send(queue) {
   const form = await confirmDialog({
@@ -203,107 +190,15 @@ async function send(queue) {
   if (!form) return;
   const body = { queue: queue || form.queue, body: parseUserValue(form.body), delay_ms: Math.round(1000 * form.delay) };
   await runAction(() => live.request("produce", { method: "POST", body }), ({ id }) => `Stored in ${body.queue} as ${id}`);
-  (name ? detailLoader : queuesLoader).now();
+  (detail?.loader ?? queuesLoader).now();
 }
-
-async function purge() {
-  const confirmed = await confirmDialog({
-    title: `Purge ${name}?`,
-    text: `This removes all messages (currently ${formatNumber(depth(detail))}), including in-flight and delayed ones.`,
-    action: "Purge queue",
-    danger: true,
-  });
-  if (!confirmed) return;
-  await runAction(() => live.request(path(name, "/messages"), { method: "DELETE" }), ({ messages: removed }) => `Removed ${pluralize(removed, "message")} from ${name}`);
-  detailLoader.now();
-}
-
-/** Return whether the messages on display are dead letters. */
-const showsDeadLetters = () => messages.some((message) => message.source_id);
-
-async function redrive() {
-  const destination = showsDeadLetters() && state !== "dead" ? "to their source queues" : `to ${name}`;
-  const confirmed = await confirmDialog({
-    title: `Move the dead letters back ${destination}?`,
-    text: `${pluralize(detail.dead || detail.ready, "message")} will be delivered again, with the attempt count reset. Fix the cause of the failures first.`,
-    action: "Move messages",
-  });
-  if (!confirmed) return;
-  await runAction(
-    () => live.request(path(name, "/redrive"), { method: "POST" }),
-    ({ messages: moved, remaining }) => `Moved ${pluralize(moved, "dead letter")} back ${destination}${remaining ? `; ${formatNumber(remaining)} still moving` : ""}`,
-  );
-  detailLoader.now();
-}
-
-const Metric = ({ label, children }) => html`<div><dt>${label}</dt><dd class="figure">${children}</dd></div>`;
-
-function QueueDetail() {
-  const copies = detail?.replicas.filter((addr) => addr !== detail.owner).map(nameOf).join(", ");
-  const head = html`
-    <p><a href="#">All queues</a></p>
-    <div class="head detail"><h2 tabindex="-1" ref=${focus}>${name}</h2>
-      <span class="soft">${detail && `partition ${detail.partition}, led by ${nameOf(detail.owner)}; ${copies ? `replicas on ${copies}` : "no other replica"}`}</span>
-      <span class="right">
-        <button onClick=${() => send(name)}>Send…</button>
-        <button disabled=${!detail?.dead && !showsDeadLetters()} onClick=${redrive}>Redrive…</button>
-        <button disabled=${!detail || !depth(detail)} onClick=${purge}>Purge…</button>
-      </span>
-    </div>`;
-  if (!detail) return html`<section>${head}${detailError && html`<p class="bad" role="alert">${detailError}</p>`}</section>`;
-  const states = { ready: ["Ready", detail.ready], in_flight: ["In flight", detail.in_flight], delayed: ["Delayed", detail.delayed] };
-  if (detail.settings.dead_letter) states.dead = ["Dead letters", detail.dead];
-  const choose = (stateName) => { [state, messages, peekLimit] = [stateName, [], INITIAL_PEEK_LIMIT]; detailLoader.now(); redraw(); };
-  return html`
-    <section>${head}
-      <dl class="figures">
-        <${Metric} label="Oldest">${age(detail, detail.at) || "none"}<//>
-        <${Metric} label="Size">${formatBytes(detail.bytes)}<//>
-        <${Metric} label="Waiting consumers">${formatNumber(detail.waiting_consumers)}<//>
-        <div><dt>Depth trend</dt><dd><${Spark} values=${depthHistory(detail)} label="Messages in ${name}" /></dd></div>
-      </dl>
-      <div class="states" role="group" aria-label="Messages by state">
-        ${Object.entries(states).map(([stateName, [title, total]]) => html`
-          <button aria-pressed=${String(stateName === state)} onClick=${() => choose(stateName)}>${title} <strong>${formatNumber(total)}</strong></button>`)}
-      </div>
-      <${Messages} total=${states[state][1]} />
-    </section>`;
-}
-
-function formatBody(body) {
-  if (typeof body === "string") return body;
-  const text = JSON.stringify(body);
-  return text.length <= MAX_INLINE_CHARS ? text : JSON.stringify(body, null, 2);
-}
-
-function Body({ message: { id, body } }) {
-  const isTruncated = body.length > MAX_PREVIEW_CHARS && id !== expandedId;
-  return html`
-    <pre class="body">${isTruncated ? `${body.slice(0, MAX_PREVIEW_CHARS)}…` : body}</pre>
-    ${body.length > MAX_PREVIEW_CHARS && html`<button class="plain" onClick=${() => { expandedId = isTruncated ? id : null; redraw(); }}>${isTruncated ? "Show all" : "Show less"}</button>`}`;
-}
-
-function Reason({ message: { reason, deliveries } }) {
-  const times = deliveries === 1 ? "once" : `${formatNumber(deliveries)} times`;
-  return reason === "max_deliveries" ? `Delivered ${times}, never acknowledged` : `${reason}; delivered ${times}`;
-}
-
-const Messages = ({ total }) => html`
-  <${Table} label="messages" rows=${messages} keyOf=${(message) => message.id} textOf=${({ body, ...rest }) => body + JSON.stringify(rest)} empty="No messages." columns=${[
-    { title: "Body", name: true, cell: (message) => html`<${Body} message=${message} />` },
-    ...(showsDeadLetters() ? [{ title: "Reason", name: true, cell: (message) => html`<${Reason} message=${message} />` }] : []),
-    { title: "Headers", secondary: true, cell: ({ headers }) => Object.entries(headers).map(([key, value]) => html`<div>${key}: ${value}</div>`) },
-    { title: "Attempts", number: true, secondary: true, cell: (message) => message.attempt },
-    { title: "Enqueued", cell: (message) => formatTimestamp(Date.parse(message.enqueued_at)) },
-    { title: "ID", secondary: true, cell: (message) => html`<code>${message.id}</code>` },
-  ]} />
-  ${total > messages.length && messages.length === peekLimit && html`
-    <p class="more">The first ${messages.length} of ${formatNumber(total)}. ${peekLimit < MAX_ROWS && html`<button class="plain" onClick=${() => { peekLimit = MAX_ROWS; detailLoader.now(); }}>Show more</button>`}</p>`}`;
 
 openFromUrl();
 draw(() => html`
-  <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live} health=${assessHealth(ring, nodes, live.readiness.isReady)}>
+  <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live} health=${assessHealth(ring, nodes, live.readiness.isReady)} problems=${findProblems(queues.stalled)}>
     <${Stale} when=${live.readiness.hasResult && !live.readiness.isSilent && !live.readiness.isReady} reason="this node is not ready, so its view may be outdated">
-      ${name ? html`<${QueueDetail} />` : html`<${RingAndNodes} /><${Queues} />${topics.render()}`}
+      ${detail?.render(nameOf, send) ?? html`
+        <${Traffic} history=${history} scope="Cluster" depths=${[{ label: "Stored", value: "messages" }]} />
+        <${RingAndNodes} /><${Queues} />${topics.render()}`}
     <//>
   <//>`);
