@@ -137,6 +137,14 @@ groups:
         annotations:
           summary: "The 99th percentile of commit latency is above 250 ms."
           runbook_url: deploy/runbook.md#the-lock-manager-is-slow-or-unstable
+      - alert: LockManagerWaitersStalled
+        # Only the leader exports the metric, so the range bridges an election.
+        expr: max by (job, lock) (max_over_time(lock_stalled_seconds[1m])) > 120
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients have waited behind the same holder of the lock {{ $labels.lock }} for more than two minutes."
+          runbook_url: deploy/runbook.md#a-lock-is-stalled
   - name: message-queue
     rules:
       - alert: MessageQueueQuorumLost
@@ -147,6 +155,18 @@ groups:
         annotations:
           summary: "The queue has lost its quorum, so messages cannot be produced or consumed. Restart or reconnect a majority of the nodes."
           runbook_url: deploy/runbook.md#a-majority-is-lost
+      - alert: MessageQueueStalled
+        # A failover resets the gauge, so the first range must be longer than the threshold. The other
+        # two conditions end the alert when no message is ready, or when the acks resume.
+        expr: >-
+          max by (job, queue) (max_over_time(queue_stalled_seconds[7m])) > 300
+          and on (job, queue) max_over_time(queue_stalled_seconds[1m]) > 0
+          unless on (job, queue) increase(queue_acks_total[5m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} has had ready messages but no ack for more than five minutes."
+          runbook_url: deploy/runbook.md#a-queue-is-stalled
       - alert: MessageQueueDeadLetters
         expr: sum by (job) (increase(queue_messages_dead_lettered_total[15m])) > 0
         for: 0s
@@ -207,6 +227,13 @@ groups:
         annotations:
           summary: "The backing store of {{ $labels.instance }} is not responding, so requests for uncached keys fail with 503."
           runbook_url: deploy/runbook.md#the-backing-store-fails
+      - alert: CacheEvictsForDiskSpace
+        expr: increase(mesi_cache_disk_evictions_total[15m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is deleting cached values because its disk is nearly full."
+          runbook_url: deploy/runbook.md#the-cache-evicts-for-lack-of-disk-space
       - alert: CachePeersAway
         expr: mesi_cache_peers_connected < on (job) group_left () max by (job) (max_over_time(mesi_cache_peers_connected[1h]))
         for: 2m

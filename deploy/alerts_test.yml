@@ -379,3 +379,102 @@ tests:
           - {labels: '{alertname="SecureStoreDamage", instance="a"}', value: 1}
           - {labels: '{alertname="SecureStoreGuessing", instance="a"}', value: 1}
           - {labels: '{alertname="SecureStoreGuessing", instance="c"}', value: 1}
+  - name: a lock stays stalled across an election, until it is released
+    interval: 15s
+    input_series:
+      - {series: 'lock_stalled_seconds{job="lock-manager", instance="a", lock="hung"}', values: 15+15x11 stale}
+      - {series: 'lock_stalled_seconds{job="lock-manager", instance="b", lock="hung"}', values: _x14 210+15x6 stale}
+      - {series: 'lock_stalled_seconds{job="lock-manager", instance="a", lock="slow"}', values: 15+15x5 15+15x5 stale}
+      - {series: 'lock_stalled_seconds{job="lock-manager", instance="b", lock="slow"}', values: _x14 15+15x5 stale}
+    promql_expr_test:
+      - expr: count by (alertname, lock) (ALERTS{alertstate="firing"})
+        eval_time: 90s
+        exp_samples: []
+      - expr: count by (alertname, lock) (ALERTS{alertstate="firing"})
+        eval_time: 150s
+        exp_samples:
+          - {labels: '{alertname="LockManagerWaitersStalled", lock="hung"}', value: 1}
+      - expr: count by (alertname, lock) (ALERTS{alertstate="firing"})
+        eval_time: 195s
+        exp_samples:
+          - {labels: '{alertname="LockManagerWaitersStalled", lock="hung"}', value: 1}
+      - expr: count by (alertname, lock) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="LockManagerWaitersStalled", lock="hung"}', value: 1}
+      - expr: count by (alertname, lock) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: []
+  - name: a queue stays stalled across a failover, until it is acked or purged
+    interval: 15s
+    input_series:
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="hung"}', values: 0+15x27 stale}
+      - {series: 'queue_acks_total{job="message-queue", instance="a", queue="hung"}', values: 40x27 stale}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="b", queue="hung"}', values: _x29 0+15x30 1x20}
+      - {series: 'queue_acks_total{job="message-queue", instance="b", queue="hung"}', values: _x29 0x30 5+5x20}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="purged"}', values: 0+15x22 0x50}
+      - {series: 'queue_acks_total{job="message-queue", instance="a", queue="purged"}', values: 0x73}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 330s
+        exp_samples:
+          - {labels: '{alertname="MessageQueueStalled", queue="hung"}', value: 1}
+          - {labels: '{alertname="MessageQueueStalled", queue="purged"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 435s
+        exp_samples:
+          - {labels: '{alertname="MessageQueueStalled", queue="hung"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueStalled", queue="hung"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueStalled", queue="hung"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples: []
+  - name: slow consumers and delayed messages are no stall, even across a failover
+    interval: 15s
+    input_series:
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x15 0+15x7 stale}
+      - {series: 'queue_acks_total{job="message-queue", instance="a", queue="slow"}', values: 7x15 8x7 stale}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="b", queue="slow"}', values: _x25 0+15x7 0+15x15}
+      - {series: 'queue_acks_total{job="message-queue", instance="b", queue="slow"}', values: _x25 0x7 1x15}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="delayed"}', values: 0x48}
+      - {series: 'queue_acks_total{job="message-queue", instance="a", queue="delayed"}', values: 0x48}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+  - name: one cache node evicts for disk space and restarts, and another evicts for its limit
+    interval: 15s
+    input_series:
+      - {series: 'mesi_cache_disk_evictions_total{job="mesi-cache", instance="a"}', values: 0x7 50x7 stale _ 0x70}
+      - {series: 'mesi_cache_disk_evictions_total{job="mesi-cache", instance="b"}', values: 0x88}
+      - {series: 'mesi_cache_store_evictions_total{job="mesi-cache", instance="b"}', values: 0+100x88}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CacheEvictsForDiskSpace", instance="a"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CacheEvictsForDiskSpace", instance="a"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []

@@ -284,6 +284,7 @@ def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str
     subscription_url = f"{cluster_env['MESSAGE_QUEUE_URL']}/topics/watched/subscriptions/watched"
     urllib.request.urlopen(urllib.request.Request(subscription_url, method="PUT")).close()  # noqa: S310
     exported = {"up"}  # Prometheus adds this metric itself.
+    exported.add("lock_stalled_seconds")  # It needs a stalled lock. See test_stalled_locks.py.
     exported.add(
         "secure_store_failover_ready"
     )  # It needs a witness. See test_witness_scenarios.py.

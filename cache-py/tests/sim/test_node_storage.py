@@ -112,6 +112,7 @@ def test_least_recently_used_values_are_evicted_on_all_nodes(
             assert await present_keys(cluster, hosts[-1], keys) == present
             # An evicted key keeps its version, so that an old compare-and-set cannot succeed.
             assert await cache.set(keys[0], 1) == 3
+        assert await count_disk_evictions(cluster) == 0
 
     simulate(tmp_path, script)
 
@@ -192,8 +193,14 @@ def test_nearly_full_disk_evicts_instead_of_rejecting_writes(
         await asyncio.sleep(30)
         counts = re.findall(r"evicted (\d+) values .* lack of disk space", caplog.text)
         assert sum(map(int, counts)) == len(keys) - len(await present_keys(cluster, host, keys))
+        assert await count_disk_evictions(cluster) == sum(map(int, counts))
 
     simulate(tmp_path, script)
+
+
+async def count_disk_evictions(cluster: Servers) -> int:
+    metrics = [await cluster.get(host, "/metrics") for host in cluster.members]
+    return sum(each["disk_evictions"] for each in metrics)
 
 
 async def start_with_values(cluster: Servers, disks_mib: list[int], count: int) -> list[str]:
