@@ -59,7 +59,7 @@ async def serve(resources: MemberResources, max_connections: int) -> int:
     member = Member(resources, halt, max_connections=max_connections)
     if (node := await member.start(stop)) is not None:
         process.tune_garbage_collector()
-        with closing(HealthLog(node.not_ready_reason, node.warnings)):
+        with closing(HealthLog(node.not_ready_reason, node.warnings, node.is_expected)):
             await stop.wait()
         if node.has_refused:
             return 2

@@ -79,6 +79,7 @@ from .handshake import (
 from .handshake import HandshakeError as HandshakeError
 from .handshake import UpgradeError as UpgradeError
 from .proofs import LinkProofs, replacement_warnings
+from .restarts import PlannedRestart
 from .ticker import Ticker
 
 log = logging.getLogger(__name__)
@@ -373,6 +374,8 @@ class PeerLinks(Generic[K, H, M]):
         self._pending_flush: list[Link[K, H, M]] = []
         self._rate_limiter = RateLimitedLogger()
         self._slow_motion = SlowMotion() if slow_motion else None
+        self.restart = PlannedRestart(self._loop.time)
+        self._is_stop_announced = False
         self._is_stopped = False
         self._lifecycle = lifecycle
         self._authenticate = authenticate
@@ -411,8 +414,25 @@ class PeerLinks(Generic[K, H, M]):
         reading = self.clocks.reading()
         directory = self._lifecycle.report(recipient) if self._lifecycle else None
         return PeerReport(
-            reading.wall_ms, reading.cluster, self._access_digests(), directory, proofs
+            reading.wall_ms,
+            reading.cluster,
+            self._access_digests(),
+            directory,
+            proofs,
+            self._is_stop_announced,
         )
+
+    def announce_stop(self) -> None:
+        """Notify the peers that a requested shutdown begins. Do not call this after a fault."""
+        self._is_stop_announced = True
+        self._send_reports()
+
+    def is_restart_in_progress(self) -> bool:
+        """Return whether a node is restarting or catching up, and no other peer is missing."""
+        if self.restart.expects_absence():
+            return all(map(self.restart.expects_absence, self.missing))
+        is_connected = bool(self.outgoing or self.incoming) and not self.missing
+        return is_connected and self.restart.is_in_grace
 
     def _send_reports(self) -> None:
         for link in (self.incoming | self.outgoing).values():
@@ -520,12 +540,13 @@ class PeerLinks(Generic[K, H, M]):
                 log.debug("unexpected error on the link to %s", url, exc_info=True)
             else:
                 failure = LinkFailure(Cause.LOST, "connection lost")
-                self._log(logging.INFO, "peer_down", url, f"link to {url} is down")
+                note = ": the peer was stopped" if self.restart.expects_absence(key) else ""
+                self._log(logging.INFO, "peer_down", url, f"link to {url} is down{note}")
             self.missing[key] = failure
             may_be_starting = failure.cause in (Cause.LOST, Cause.NOT_RUNNING, Cause.UNREACHABLE)
-            if failure.text not in logged_reasons and (
-                not may_be_starting or self._loop.time() - down_since_s >= STARTUP_GRACE_S
-            ):
+            is_recent = self._loop.time() - down_since_s < STARTUP_GRACE_S
+            is_expected = may_be_starting and (is_recent or self.restart.expects_absence(key))
+            if failure.text not in logged_reasons and not is_expected:
                 # Log each reason once, although attempts repeat five times per second.
                 logged_reasons.add(failure.text)
                 self._log(
@@ -690,6 +711,9 @@ class PeerLinks(Generic[K, H, M]):
 
         stream.max_bytes = MAX_FRAME_BYTES
         stream.on_writable = link.on_writable
+        # A peer's new address may resolve only some time after that peer has connected.
+        if link.key not in self.missing:
+            self.restart.on_connected(self._name_of(link.hello))
         if self._lifecycle is not None and link.directory is not None:
             self._lifecycle.on_link_up(link.directory)
         try:
@@ -705,6 +729,8 @@ class PeerLinks(Generic[K, H, M]):
             self._on_down(link)
 
     def _on_report(self, link: Link[K, H, M], report: PeerReport) -> None:
+        if report.is_stopping:
+            self.restart.on_stopping(self._name_of(link.hello), link.key)
         link.proofs.received = report.proofs or link.proofs.received
         self._on_clock_reading(link, report)
         link.access_comparison.observe(

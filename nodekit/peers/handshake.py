@@ -48,6 +48,7 @@ class PeerReport(ClockReading, frozen=True):
     access_digests: Mapping[str, bytes] = {}
     directory: Report | None = None
     proofs: tuple[str, str] | None = None  # Set if the cluster secrets have changed.
+    is_stopping: bool = False  # Whether the sender is shutting down on request. See `restarts`.
 
 
 class Rejection(msgspec.Struct, frozen=True, tag="refusal"):

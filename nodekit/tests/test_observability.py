@@ -79,6 +79,37 @@ def test_lasting_changes_of_health_are_logged_once(
     assert [vars(record)["event"] for record in caplog.records] == events.split()
 
 
+def test_expected_warning_is_logged_only_if_it_outlasts_the_restart(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def main(_: VirtualLoop) -> None:
+        expected = {"peer"}
+        HealthLog(lambda: None, lambda: ["peer", "disk"], expected.__contains__)
+        await asyncio.sleep(10)
+        assert caplog.messages == ["disk"]
+        expected.clear()
+        await asyncio.sleep(2)
+        expected.add("peer")  # Another restart does not end a warning that has been logged.
+        await asyncio.sleep(10)
+        assert caplog.messages == ["disk", "peer"]
+
+    caplog.set_level(logging.WARNING)
+    run_virtually(main, Random(0), VirtualLoop)
+
+
+def test_restart_excuses_a_slow_start_but_no_later_outage(caplog: pytest.LogCaptureFixture) -> None:
+    async def main(_: VirtualLoop) -> None:
+        node = Mock()
+        HealthLog(lambda: node.reason, list, lambda _: True)
+        for reason in ("catching up", None, "catching up"):
+            node.reason = reason
+            await asyncio.sleep(20)
+
+    caplog.set_level(logging.INFO)
+    run_virtually(main, Random(0), VirtualLoop)
+    assert [vars(record)["event"] for record in caplog.records] == ["ready", "not_ready"]
+
+
 def test_pause_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def main(loop: VirtualLoop) -> None:
         process = loop.process("node")

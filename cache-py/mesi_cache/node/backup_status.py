@@ -13,6 +13,11 @@ from mesi_cache.core.replication.controller import NO_MAJORITY
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
 
 STARTUP_COPY_WAIT_MS = 5_000
+_ALL_KEYS_SERVED = "the other members serve all keys"
+_COPYING = "keys are being copied: do not stop another member yet"
+_PAGES_COPIED = "pages of keys copied"
+# The endings of the texts that an ordinary restart causes in `/readyz`.
+RESTART_EFFECTS = (_ALL_KEYS_SERVED, _COPYING, _PAGES_COPIED)
 
 
 class BackupStatus:
@@ -76,7 +81,7 @@ class BackupStatus:
             return NO_MAJORITY if is_isolated else "Waiting for a lease from the other members"
         if self._is_catching_up(now_ms, started_ms):
             pages = replication.copy.pages_stored
-            return f"Catching up with the other members: {pages} pages of keys copied"
+            return f"Catching up with the other members: {pages} {_PAGES_COPIED}"
         return None
 
     def _is_early_starter(self, stopped_peers: Collection[str]) -> bool:
@@ -117,14 +122,14 @@ class BackupStatus:
             effect = (
                 "some keys are unavailable or have no backup until a member returns"
                 if state == "incomplete"
-                else "the other members serve all keys"
+                else _ALL_KEYS_SERVED
             )
             verb = "is" if len(down) == 1 else "are"
             warnings.append(f"{machine.format_ids(down)} {verb} down: {effect}")
         if replication.awaits_first_majority:
             warnings.append("no key is served until a majority of the members has started")
         if state == "copying":
-            warnings.append("keys are being copied: do not stop another member yet")
+            warnings.append(_COPYING)
         heartbeats = replication.detector.live_heartbeats(now_ms)
         own_copies = machine.settings.copies
         differing = [name for name, status in heartbeats.items() if status.copies != own_copies]

@@ -42,7 +42,7 @@ from mesi_cache.core.replication.messages import Replicated
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step, Unavailable
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.backup_status import RESTART_EFFECTS, BackupStatus
 from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.cluster_view import ClusterView
@@ -334,6 +334,10 @@ class NodeDriver(ClientCalls):
             *self.peers.links.peer_warnings(),
         ]
 
+    def is_expected(self, problem: str) -> bool:
+        """Return whether a planned restart explains a warning or a reason for not being ready."""
+        return problem.endswith(RESTART_EFFECTS) and self.peers.links.is_restart_in_progress()
+
     # --- Peer callbacks ---
 
     def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
@@ -443,6 +447,7 @@ class NodeDriver(ClientCalls):
             self._executor.halt()
         await self.near_sessions.stop()
         if not self._executor.is_stopping:
+            self.peers.links.announce_stop()
             await self._failover.hand_over()
         self._executor.is_stopping = True
         await self._executor.wait_for_calls(DRAIN_TIMEOUT_S)

@@ -316,6 +316,7 @@ class _Server:
             stop_task.cancel()
         if not node.halted.done():
             log.info("stopping", extra={"event": "stopping"})
+            node.links.announce_stop()
             return 0
         exit_code, reason = node.halted.result()
         if exit_code is None:

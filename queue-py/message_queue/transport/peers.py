@@ -143,6 +143,7 @@ class PeerTransport(Generic[M]):
             access_digests=lambda: access_digests(tokens),
             lifecycle=lifecycle,
         )
+        self.announce_stop = self._links.announce_stop
         self.peer_warnings = self._links.peer_warnings
 
     # Sending
@@ -166,6 +167,11 @@ class PeerTransport(Generic[M]):
     def connected(self) -> frozenset[int]:
         """The positions whose outgoing link is up."""
         return frozenset(self._links.outgoing)
+
+    @property
+    def expected_to_respond(self) -> set[int]:
+        """The connected positions, except for a peer that is shutting down."""
+        return {each for each in self.connected if not self._links.restart.expects_absence(each)}
 
     def describe_rejection(self) -> str | None:
         """Return the address and the reason of a peer that rejects this node, if there is one."""

@@ -8,6 +8,7 @@ from secure_store.core.replication.failover import unready_reason
 from secure_store.core.replication.pair import PairState
 from secure_store.transport.witness_link import WitnessLink
 
+CANNOT_FAIL_OVER = "The pair cannot fail over"
 GRACE_PERIOD_MS = 2_000  # A pair is briefly unready after every start and every failover.
 
 
@@ -37,7 +38,7 @@ class FailoverMonitor:
             return []
         is_reachable = self._state.failover.recent_verdict(now_ms) is not None
         cause = "" if is_reachable else ", because this node cannot reach the witness"
-        return [f"The pair cannot fail over{cause}. See witness.reason in /status."]
+        return [f"{CANNOT_FAIL_OVER}{cause}. See witness.reason in /status."]
 
     def status(self, now_ms: int) -> dict[str, object]:
         """Return the fields that `api.reference.responses.WitnessStatus` describes."""

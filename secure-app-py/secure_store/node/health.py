@@ -14,7 +14,7 @@ from secure_store.node import quota_monitor, status
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms
-from secure_store.node.failover_monitor import FailoverMonitor
+from secure_store.node.failover_monitor import CANNOT_FAIL_OVER, FailoverMonitor
 from secure_store.node.issuer_monitor import IssuerMonitor
 from secure_store.node.key_rotation import KeyRotation
 from secure_store.node.lifecycle.directory import OpenDirectory
@@ -147,6 +147,17 @@ class Health:
             *(witness_link.peer_warnings() if witness_link is not None else ()),
         ]
         return list(dict.fromkeys(warnings))  # Both links report a peer of another cluster.
+
+    def is_expected(self, problem: str) -> bool:
+        """Return whether a planned restart explains a text in `/readyz` or a replication event."""
+        peer, witness = self._engine.links, self._engine.witness_link
+        if problem in ("failover", "went_alone"):
+            return peer.expects_absence()
+        if witness is not None and problem.startswith(("failover_unready", CANNOT_FAIL_OVER)):
+            return (peer.is_restart_in_progress() and witness.is_connected) or (
+                witness.is_restart_in_progress() and self._engine.state.session is not None
+            )
+        return problem in ("apart", *status.RESTART_EFFECTS) and peer.is_restart_in_progress()
 
     def replication(self) -> dict[str, object]:
         """Return the body of `GET /replication`."""

@@ -37,6 +37,7 @@ from secure_store.core.replication.effects import (
     PromotionResult,
     VerdictReceived,
 )
+from secure_store.core.replication.messages import Conflict
 from secure_store.core.replication.pair import PairState
 from secure_store.core.replication.records import Position, Record
 from secure_store.core.replication.witness import Verdict
@@ -317,7 +318,10 @@ class StoreNode:
 
     def report_event(self, event: str, details: str) -> None:
         """Report a replication event to the log, the event stream and the audit log."""
-        level = logging.WARNING if event in WARNING_EVENTS else logging.INFO
+        # After any handover, the old primary may connect once more before it learns the new epoch.
+        is_routine = (event, details) == ("turned_away", Conflict.REPLACED)
+        is_warning = event in WARNING_EVENTS and not (is_routine or self.health.is_expected(event))
+        level = logging.WARNING if is_warning else logging.INFO
         text, peer = details, ""
         if event in _PEER_EVENTS and (peer := self.routing.peer_id):
             text += f" (the other node is {peer} at {self.routing.peer_url()})"

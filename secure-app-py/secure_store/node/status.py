@@ -11,10 +11,13 @@ from secure_store.core.replication.lease import holds_lease
 from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState, Phase
 
+NOT_IN_STEP = "The replica is not in step, so new writes are stored on one disk only."
 MISSING_REPLICA_FLAG = (
     "This node is a primary without a replica, although it was started with --primary. Restart it "
     "with --replica instead, and start the other node with --primary and an empty data directory."
 )
+# The texts that an ordinary restart causes in `/readyz`.
+RESTART_EFFECTS = (NOT_IN_STEP, Availability.CATCHING_UP.value)
 
 
 def availability(state: PairState, now_ms: int) -> Availability:
@@ -79,7 +82,7 @@ def readiness_warnings(
             f"run {config.online_command('promote', '--force')}."
         ]
     if state.degraded and not rejection_reason(state, now_ms):
-        return ["The replica is not in step, so new writes are stored on one disk only."]
+        return [NOT_IN_STEP]
     verdict, desired = state.failover.recent_verdict(now_ms), state.desired
     is_witness_replaced = verdict is not None and verdict.record.witness_id != desired.witness_id
     if state.degraded and desired.failover_armed and is_witness_replaced:

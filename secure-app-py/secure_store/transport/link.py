@@ -171,6 +171,9 @@ class ReplicationLinks:
             authenticate=partial(check_pin, tls),
         )
         self.flush = self._links.flush
+        self.announce_stop = self._links.announce_stop
+        self.expects_absence = self._links.restart.expects_absence
+        self.is_restart_in_progress = self._links.is_restart_in_progress
         self.peer_warnings = self._links.peer_warnings
         self._open: dict[_Link, _LinkInfo] = {}
         self._usable: dict[int, _Link] = {}  # Open links that are not closing, by number.

@@ -75,6 +75,7 @@ class WitnessLink:
         self._waiting_since_s: float | None = None  # When the oldest unanswered request was sent.
         self._verdict_link: WitnessConnection | None = None
         self._links = create_links(tls, lifecycle, self._on_batch, self._diagnose, "the witness")
+        self.is_restart_in_progress = self._links.is_restart_in_progress
         self.peer_warnings = self._links.peer_warnings
 
     @property

@@ -291,6 +291,8 @@ async def serve(
             log.info("relaying https://%s to the primary", config.relay_addr)
         with closing(HealthLog(server.not_ready_reason, server.warnings)):
             await stop.wait()
+        if not server.has_failed:
+            server.links.announce_stop()
         await relay.stop()
         await server.links.stop()
         await http_server.stop(DRAIN_TIMEOUT_S)

@@ -77,8 +77,9 @@ class Reporter:
                 log.info("starting heartbeats every %d ms", self._config.heartbeat_ms)
                 self._metrics.elections_won += 1
                 self._events.publish("elected", term=term, leader_id=self._config.node_id)
-            case SteppedDown():
-                log.warning("%s", text, extra={"event": "stepped_down"})
+            case SteppedDown(is_transfer=is_transfer):
+                level = logging.INFO if is_transfer else logging.WARNING
+                log.log(level, "%s", text, extra={"event": "stepped_down"})
                 self._metrics.leaderships_lost += 1
             case LeaderChanged(term, leader_id):
                 name = self._directory.name(leader_id) if leader_id is not None else None

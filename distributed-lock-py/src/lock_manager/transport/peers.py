@@ -103,6 +103,7 @@ class PeerTransport:
             access_digests=lambda: access_digests(tokens),
             lifecycle=lifecycle,
         )
+        self.announce_stop = self._links.announce_stop
         self.peer_warnings = self._links.peer_warnings
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
 
@@ -185,7 +186,9 @@ class PeerTransport:
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
         now_s = self._loop.time()
         self._unreachable_since_s = {
-            position: self._unreachable_since_s.get(position, now_s) for position in self.failures
+            position: self._unreachable_since_s.get(position, now_s)
+            for position in self.failures
+            if not self._links.restart.expects_absence(position)
         }
         if any(
             now_s - since_s >= UNREACHABLE_REPORT_DELAY_S

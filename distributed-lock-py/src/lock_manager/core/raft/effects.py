@@ -132,6 +132,7 @@ class SteppedDown(msgspec.Struct, frozen=True, tag=True):
 
     term: int
     reason: str
+    is_transfer: bool = False  # Whether the node was transferring its leadership.
 
 
 class LeaderChanged(msgspec.Struct, frozen=True, tag=True):
