@@ -34,9 +34,10 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 OUTPUT_DIR: Final = ROOT / "docs" / "pictures"
 TOKEN: Final = "token-admin-123"  # A public demo token that is accepted only on loopback.
 VIEWPORT: Final = (1280, 800)
+DASHBOARD_VIEWPORT: Final = (1280, 1000)  # Tall enough for the tables below the charts.
 WEBP_QUALITY: Final = 55  # About 50 kB per image, with text that is still sharp.
 TRANSITION_MS: Final = 500  # Time for the color transition to finish.
-WARMUP_S: Final = 60.0  # Time for the charts to collect data.
+WARMUP_S: Final = 65.0  # Time for the charts to fill their shortest time axis.
 # node5 misses an entry and starts an election, and node2 denies it the vote.
 PLAYGROUND_CLICKS: Final = (
     "Timeout: node1",
@@ -80,7 +81,7 @@ async def take_screenshots(urls: dict[str, str]) -> dict[str, bytes]:
         visitor = Visitor(browser)
         pages = {}
         for service, url in urls.items():
-            pages[service] = await visitor.open(url, size=VIEWPORT)
+            pages[service] = await visitor.open(url, size=DASHBOARD_VIEWPORT)
             await PAGE_SETUP[service](pages[service])
         await asyncio.sleep(WARMUP_S)
         for service, page in pages.items():

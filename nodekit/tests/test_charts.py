@@ -79,6 +79,13 @@ async def test_rates_are_true_or_unknown(page: Page) -> None:
     assert await page.evaluate(RECORD, clock_set_back) == [None, 10]
 
 
+async def test_module_loads_with_an_invalid_browser_language(page: Page) -> None:
+    await page.evaluate(
+        "void Object.defineProperty(Navigator.prototype, 'language', {value: 'en-US@posix'})"
+    )
+    assert await page.evaluate(RECORD, []) == []
+
+
 async def test_history_is_bounded(page: Page) -> None:
     assert len(await page.evaluate(RECORD, [(i / 2, node(i)) for i in range(2000)])) == 601
 

@@ -2,13 +2,16 @@
 
 import { drawBackups } from "./backups.js";
 import { Copies } from "./copies.js";
-import { assessHealth, unavailableHomes } from "./health.js";
+import { assessHealth, findProblems, unavailableHomes } from "./health.js";
 import { NodeMetrics } from "./metrics.js";
 import { Frame, Live, draw, html, redraw } from "./kit.js";
 
 const live = new Live({
   kinds: ["lines", "nodes"],
-  begin: () => copies.load(),
+  begin() {
+    metrics.onConnect();
+    return copies.load();
+  },
   event(kind, data) {
     if (kind === "lines") copies.applyChanges(data);
     else {
@@ -23,8 +26,7 @@ const copies = new Copies(live);
 const metrics = new NodeMetrics();
 
 draw(() => html`
-  <${Frame} name="Coherent cache" node=${metrics.me} live=${live} health=${assessHealth(metrics.backups, metrics.nodes)}>
+  <${Frame} name="Coherent cache" node=${metrics.me} live=${live} health=${assessHealth(metrics.backups, metrics.nodes)} problems=${findProblems(metrics.figures)}>
     ${metrics.draw()}
-    ${drawBackups(metrics.backups, metrics.nodes)}
-    ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes))}
+    ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes), drawBackups(metrics.backups, metrics.nodes))}
   <//>`);

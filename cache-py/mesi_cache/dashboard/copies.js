@@ -19,13 +19,14 @@ const MAX_INVALIDATIONS = 12;
 export class Copies {
   #live;
   #rows = new Map(); // key -> {key, home, copies, changeCounts, arrows}
-  #total = 0;
+  #total = 0; // The homes' count of the matching keys at the last load. It can include copies that were just dropped.
+  #answeredIds = []; // The nodes whose copies the last load included.
   #isLoaded = false;
   #searchText = "";
   #isPartial = false; // True if more keys match than the node returned.
   #memberSignature = ""; // The members' IDs and epochs, used to detect restarts.
   #invalidations = []; // Most recent first: {key, by, from, at}
-  #opened = null; // {key, entry, value, error}
+  #opened = null; // {key, entry, read, error}. `read` is the last response to GET /read.
   #reloadTimer = 0;
   #searchTimer = 0;
   #lastRequestId = 0;
@@ -41,6 +42,7 @@ export class Copies {
     if (requestId !== this.#lastRequestId) return; // A newer search has superseded this one.
     this.#rows = new Map(response.keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
     this.#total = response.total;
+    this.#answeredIds = response.answered;
     this.#isLoaded = true;
     this.#isPartial = response.next !== null;
     this.#loadDetails();
@@ -57,13 +59,15 @@ export class Copies {
       row.changeCounts[node] = (row.changeCounts[node] ?? 0) + 1;
     }
     if (this.#opened && homes[this.#opened.key]) this.#loadDetails();
-    if (more) this.#scheduleReload(); // The event omitted some changes.
+    // The event omitted some changes, or the number of keys beyond the table may have changed.
+    if (more || this.#isPartial) this.#scheduleReload();
   }
 
   /** Handle a `nodes` event. Reload after a restart, a failover or a membership change, which drop lines. */
   updateMembers({ members, figures }) {
     const signature = members.map(({ id }) => `${id} ${figures[id]?.epoch}`).join();
     if (this.#memberSignature && this.#memberSignature !== signature) this.#scheduleReload();
+    if (members.some(({ id, connected }) => connected && !this.#answeredIds.includes(id))) this.#scheduleReload();
     this.#memberSignature = signature;
   }
 
@@ -71,7 +75,7 @@ export class Copies {
     this.#reloadTimer ||= setTimeout(async () => {
       this.#reloadTimer = 0;
       if (this.#live.state === "live") await this.load().catch(() => {}); // The event stream reports connection errors.
-    }, RELOAD_MS);
+    }, Math.max(RELOAD_MS, this.#total / 10)); // Every node scans its lines, so wait 1 ms per 10 keys.
   }
 
   /** Return the row of a key, creating it if the key matches the search and is in the visible range. */
@@ -81,7 +85,6 @@ export class Copies {
     const lastKey = this.#isPartial && [...this.#rows.keys()].at(-1);
     if (lastKey && key > lastKey) return undefined;
     const row = { key, home, copies: {}, changeCounts: {}, arrows: [] };
-    this.#total++;
     this.#rows.set(key, row);
     const sorted = [...this.#rows].sort(([a], [b]) => (a < b ? -1 : 1));
     this.#isPartial ||= sorted.length > MAX_ROWS;
@@ -125,16 +128,18 @@ export class Copies {
 
   #read(key) {
     return runAction(async () => {
+      delete this.#opened.read;
       const response = await this.#live.request(`read?key=${encodeURIComponent(key)}`, { verbatim: "value" });
-      if (this.#opened?.key === key) this.#opened.value = response.value;
+      if (this.#opened?.key === key) this.#opened.read = { ...response, at: Date.now() };
       return response;
     }, ({ hit }) => (hit ? "Cache hit on this node" : "Cache miss: the value is now cached on this node"));
   }
 
-  async #write(key = "") {
+  /** Let the user write a key. If its value is on display, `version` is the only one that the write may replace. */
+  async #write(key = "", version) {
     const form = await confirmDialog({
       title: key ? `Write ${key}` : "Write a key",
-      text: "All other copies are invalidated before the write completes.",
+      text: `This replaces ${version ? `version ${version}` : "any current value"} with a value that does not expire. All other copies are invalidated before the write completes.`,
       action: "Write",
       fields: [
         ...(key ? [] : [{ name: "key", label: "Key", required: true }]),
@@ -142,9 +147,9 @@ export class Copies {
       ],
     });
     if (!form) return;
-    const body = { key: key || form.key, value: parseUserValue(form.value) };
-    await runAction(() => this.#live.request("write", { method: "POST", body }), (result) => `Wrote ${result.key}, version ${result.version}`);
-    if (this.#opened?.key === body.key) delete this.#opened.value;
+    const body = { key: key || form.key, value: parseUserValue(form.value), ...(version && { expected_version: version, ttl_ms: 0 }) };
+    await runAction(() => this.#live.request(version ? "cas" : "write", { method: "POST", body }), (result) => `Wrote ${result.key}, version ${result.version}`);
+    if (this.#opened?.key === body.key) delete this.#opened.read;
   }
 
   // --- Rendering ---
@@ -155,8 +160,8 @@ export class Copies {
     this.#searchTimer = setTimeout(() => this.load().catch(() => {}), 200);
   }
 
-  /** Render the table. Copies of keys whose home is in `unavailableHomes` are marked as unusable. */
-  draw(nodes, unavailableHomes) {
+  /** Render the table. Copies of keys whose home is in `unavailableHomes` are marked as unusable. `aside` is shown beside it. */
+  draw(nodes, unavailableHomes, aside) {
     const rows = [...this.#rows.values()];
     const offersLookup = this.#searchText && !this.#rows.has(this.#searchText);
     return html`
@@ -182,9 +187,10 @@ export class Copies {
             <p>${rows.length === 0 && "No cached key matches. "}
               <button class="plain" aria-expanded=${this.#opened?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>
             ${this.#opened?.key === this.#searchText && this.#renderDetails()}`}
-          ${this.#total > rows.length && html`<p class="more">Showing ${formatNumber(rows.length)} of ${formatNumber(this.#total)} cached keys. Search to find the others.</p>`}
+          ${this.#isPartial && html`<p class="more">Showing ${rows.length} of ${this.#total > rows.length ? formatNumber(this.#total) : "the"} cached keys. Search to find the others.</p>`}
         </section>
         <div class="side">
+          ${aside}
           <section aria-labelledby="legend">
             <h2 id="legend">Legend</h2>
             <dl class="legend-list">${Object.entries(STATE_DESCRIPTIONS).map(([state, description]) => html`<dt><span class="cell ${state}">${state}</span></dt><dd>${description}</dd>`)}
@@ -193,7 +199,7 @@ export class Copies {
               <dt><span class="cell I">?</span></dt><dd>${UNKNOWN_DESCRIPTION}</dd></dl>
           </section>
           <section aria-labelledby="invalidations">
-            <h2 id="invalidations">Invalidations</h2>
+            <h2 id="invalidations">Latest invalidations</h2>
             ${this.#invalidations.length === 0
               ? html`<p class="soft">None since the dashboard was opened. A write invalidates the copies on other nodes.</p>`
               : html`<ol class="invalidations">${this.#invalidations.map(({ key, by, from, at }) => html`
@@ -210,7 +216,7 @@ export class Copies {
         <th scope="row" class="name"><button class="plain" aria-expanded=${isOpen} onClick=${() => this.#toggleDetails(row.key)}>${row.key}</button></th>
         ${nodes.map(({ id, connected }, column) => {
           const isHome = row.home === id;
-          if (!connected) return html`<td key=${id}><span class="cell I ${isHome ? "home" : ""}" title="${id}: ${UNKNOWN_DESCRIPTION}">?</span></td>`;
+          if (!connected || !(id in row.copies || this.#answeredIds.includes(id))) return html`<td key=${id}><span class="cell I ${isHome ? "home" : ""}" title="${id}: ${UNKNOWN_DESCRIPTION}">?</span></td>`;
           const state = row.copies[id] ?? "I";
           const isStruck = isUnusable && state !== "I";
           return html`<td key=${id}>
@@ -224,7 +230,7 @@ export class Copies {
   }
 
   #renderDetails() {
-    const { key, entry, error, value } = this.#opened;
+    const { key, entry, error, read } = this.#opened;
     if (error) return html`<p class="bad" role="alert">${error}</p>`;
     if (!entry) return html`<p class="soft">…</p>`;
     const { home, owner, sharers, version, transaction } = entry;
@@ -236,10 +242,10 @@ export class Copies {
         <div><dt>Version</dt><dd>${version || "no value"}</dd></div>
         ${transaction && html`<div><dt>In progress</dt><dd>${transaction.request} by ${transaction.by}${transaction.waits_for.length > 0 && `, waiting for ${transaction.waits_for.join(", ")}`}</dd></div>`}
       </dl>
-      ${value !== undefined && html`<pre>${JSON.stringify(value, null, 2)}</pre>`}
+      ${read && html`<p class="soft">Version ${read.version}, read at ${formatTime(read.at)}:</p><pre>${JSON.stringify(read.value, null, 2)}</pre>`}
       <p>
         <button class="small" onClick=${() => this.#read(key)}>Read on this node</button>${" "}
-        <button class="small" onClick=${() => this.#write(key)}>Write on this node…</button>
+        <button class="small" onClick=${() => this.#write(key, read?.version)}>Write on this node…</button>
       </p>`;
   }
 }

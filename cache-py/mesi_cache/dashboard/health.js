@@ -1,5 +1,7 @@
 // What the clients of this node get right now, derived from the latest `nodes` event.
 
+const RECENT_EVICTION_MS = 300_000; // Values are evicted in rounds, which can be minutes apart.
+
 /** Return the IDs of the homes whose keys this node cannot serve. */
 export function unavailableHomes(backups, nodes) {
   const isUnavailable = ({ connected, state }) => {
@@ -40,6 +42,15 @@ export function assessHealth(backups, nodes) {
     return degraded("All keys are served, but some are still being copied.", "Do not stop a node until the backups are in sync.");
   }
   return { level: "healthy", reason: "All keys are served." };
+}
+
+/** Return the `problems` of the health banner. `figures` maps each node's ID to its counters. */
+export function findProblems(figures) {
+  const evicting = Object.keys(figures).filter((id) => (figures[id].disk_eviction_age_ms ?? Infinity) < RECENT_EVICTION_MS).sort().join(", ");
+  return evicting ? [{
+    reason: `Values were evicted in the last five minutes for lack of disk space on ${evicting}. Clients no longer find those keys.`,
+    action: `Free space on the disk of ${evicting}, or enlarge it.`,
+  }] : [];
 }
 
 function degraded(reason, action) {

@@ -1,15 +1,32 @@
-// The table of per-node metrics: occupancy, hit ratio, latency and request rate.
+// The cluster's charts, and the table of per-node metrics: occupancy, hit ratio, latency and request rate.
 
+import { Chart, History } from "./charts.js";
 import { Bar, Spark, formatNumber, html, nodeLink } from "./kit.js";
 
 const HISTORY_S = 120; // Time span of the sparklines.
-const RATIO_WINDOW_S = 10; // Window of the hit ratio. A single second may contain too few reads.
+const WARMUP_EVENTS = 2; // The first events can repeat the counters that the peers reported to an earlier dashboard.
+
+const hitRatio = ({ hits, misses }) => (100 * hits) / (hits + misses);
+const formatRate = (rate) => (Number.isFinite(rate) ? formatNumber(rate) : "–");
+const RATIOS = [
+  { label: "Reads at nodes", value: hitRatio },
+  { label: "With near caches", value: ({ hits, nearHits, misses }) => hitRatio({ hits: hits + nearHits, misses }), color: "c3" },
+];
+const INVALIDATIONS = [{ label: "Invalidated copies", value: "invalidations", color: "c2" }, { label: "Writes", value: "writes", color: "c1" }];
 
 export class NodeMetrics {
   me = "";
   nodes = []; // {id, url, connected, state}
   backups = null; // {state, view, copies}
-  #history = new Map(); // node ID -> one sample of its counters per second
+  figures = {}; // node ID -> its latest counters
+  #cluster = new History();
+  #histories = new Map(); // node ID -> History
+  #eventCount = 0; // Since the event stream was opened.
+  #hasNearCaches = false; // Whether a client has used a near cache since the page was opened.
+
+  onConnect() {
+    this.#eventCount = 0;
+  }
 
   /** Handle a `nodes` event, which lists the members and their current counters. */
   update({ me, members, backups, figures }) {
@@ -18,20 +35,24 @@ export class NodeMetrics {
     this.nodes = members
       .map((member) => ({ ...member, id: member.id ?? member.url }))
       .sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }));
-    for (const { id } of this.nodes) {
-      const now = figures[id];
-      let history = this.#history.get(id);
-      if (!now) {
-        this.#history.delete(id);
-        continue;
-      }
-      if (history && requestCount(now) < requestCount(history.at(-1))) history = undefined; // The node restarted and reset its counters.
-      this.#history.set(id, [...(history ?? []), now].slice(-HISTORY_S - RATIO_WINDOW_S));
-    }
+    if (++this.#eventCount <= WARMUP_EVENTS) return;
+    this.figures = figures;
+    this.#hasNearCaches ||= Object.values(figures).some((node) => node.near_clients);
+    const sources = Object.entries(figures).map(([id, node]) => [id, toSource(node)]);
+    this.#cluster.record(Object.fromEntries(sources));
+    this.#histories = new Map(sources.map(([id]) => [id, this.#histories.get(id) ?? new History()]));
+    for (const [id, source] of sources) this.#histories.get(id).record({ [id]: source });
   }
 
   draw() {
+    const count = this.#histories.size;
+    const scope = count > 0 && count < this.nodes.length ? `${count} of ${this.nodes.length} nodes` : "Cluster";
+    const ratios = this.#hasNearCaches ? RATIOS : RATIOS.slice(0, 1);
     return html`
+      <div class="charts">
+        <${Chart} key=${ratios.length} title="Hit ratio" scope=${scope} unit="%" max=${100} history=${this.#cluster} series=${ratios} />
+        <${Chart} title="Invalidations" scope=${scope} unit="/s" history=${this.#cluster} series=${INVALIDATIONS} />
+      </div>
       <section aria-labelledby="nodes">
         <div class="head"><h2 id="nodes">Nodes</h2><span class="soft">Last two minutes</span></div>
         <div class="scroll"><table aria-labelledby="nodes" class="nodes">
@@ -47,8 +68,7 @@ export class NodeMetrics {
 
   /** Render the copies that each node has lent to clients, once any client has used a near cache. */
   #renderNearCaches() {
-    const homes = this.nodes.map(({ id }) => [id, this.#history.get(id)]).filter(([, history]) => history);
-    if (!homes.some(([, history]) => history.some((sample) => sample.near_clients))) return null;
+    if (!this.#hasNearCaches) return null;
     return html`
       <section aria-labelledby="near">
         <div class="head"><h2 id="near">Near caches</h2><span class="soft">Copies in the clients' processes</span></div>
@@ -57,10 +77,9 @@ export class NodeMetrics {
             <th scope="col">Home</th><th scope="col" class="number">Clients</th>
             <th scope="col" class="number">Copies</th><th scope="col" class="number">Hits/s</th>
           </tr></thead>
-          <tbody>${homes.map(([id, history]) => {
-            const now = history.at(-1);
-            const hitRate = Math.max(0, now.near_hits - (history.at(-2) ?? now).near_hits);
-            const cells = [now.near_clients, now.near_copies, hitRate].map((value) => html`<td class="number">${formatNumber(value)}</td>`);
+          <tbody>${this.nodes.filter(({ id }) => this.#histories.has(id)).map(({ id }) => {
+            const now = this.figures[id];
+            const cells = [now.near_clients, now.near_copies, this.#histories.get(id).latest.nearHits].map((value) => html`<td class="number">${formatRate(value)}</td>`);
             return html`<tr key=${id}><th scope="row">${id}</th>${cells}</tr>`;
           })}</tbody>
         </table></div>
@@ -69,51 +88,41 @@ export class NodeMetrics {
 
   #renderRow({ id, url, connected }) {
     const name = html`<th scope="row">${id === this.me ? html`<strong>${id}</strong>` : nodeLink(id, url)}</th>`;
-    const history = this.#history.get(id);
+    const history = this.#histories.get(id);
     if (!history) {
       return html`<tr key=${id}>${name}<td colspan="5" class=${connected ? "soft" : "bad"}>${connected ? "…" : `Unreachable from ${this.me}`}</td></tr>`;
     }
-    const now = history.at(-1);
-    const ratios = hitRatios(history);
-    const requestRate = history.length > 1 ? requestCount(now) - requestCount(history.at(-2)) : 0;
+    const now = this.figures[id];
+    const { hits, misses, writes } = history.latest;
     return html`
       <tr key=${id}>
         ${name}
         <td class="secondary"><div class="trend"><span class="now">${formatNumber(now.lines)} of ${formatNumber(now.capacity)}</span>
           <${Bar} value=${now.lines} max=${now.capacity} label="${now.lines} of ${now.capacity} lines" /></div></td>
-        <td><div class="trend"><span class="now">${ratios.length ? `${formatNumber(ratios.at(-1))} %` : "–"}</span>
-          <${Spark} values=${ratios} max=${100} unit=" %" label="Hit ratio at ${id}" /></div></td>
-        <td>${renderLatency(history, "miss_ms", `Miss latency at ${id}`)}</td>
-        <td>${renderLatency(history, "write_ms", `Write latency at ${id}`)}</td>
-        <td class="number secondary">${formatNumber(requestRate)}</td>
+        <td>${renderTrend(history, hitRatio, { unit: "%", max: 100, label: `Hit ratio at ${id}` })}</td>
+        <td title=${describeP99(now.miss_ms)}>${renderTrend(history, ({ missMs }) => missMs, { unit: " ms", label: `Miss latency at ${id}` })}</td>
+        <td title=${describeP99(now.write_ms)}>${renderTrend(history, ({ writeMs }) => writeMs, { unit: " ms", label: `Write latency at ${id}` })}</td>
+        <td class="number secondary">${formatRate(hits + misses + writes)}</td>
       </tr>`;
   }
 }
 
-/** Return the number of reads and writes that a node had served at the time of a sample. */
-function requestCount({ hits, misses, writes }) {
-  return hits + misses + writes;
+/** Convert a node's figures to a source of `History`. The latencies are medians, so their sum has no meaning. */
+function toSource({ hits, misses, writes, epoch, ...node }) {
+  return {
+    counters: { hits, misses, writes, nearHits: node.near_hits, invalidations: node.invalidations_received },
+    gauges: { missMs: node.miss_ms?.p50, writeMs: node.write_ms?.p50 },
+    clockMs: node.clock_ms,
+    epoch,
+  };
 }
 
-/** Return the hit ratio in percent over a sliding window, skipping windows without reads. */
-function hitRatios(history) {
-  const ratios = [];
-  for (let index = 1; index < history.length; index++) {
-    const from = history[Math.max(0, index - RATIO_WINDOW_S)];
-    const hits = history[index].hits - from.hits;
-    const reads = hits + history[index].misses - from.misses;
-    if (reads) ratios.push((100 * hits) / reads);
-  }
-  return ratios.slice(-HISTORY_S);
-}
+const describeP99 = (latency) => latency && `p99 ${latency.p99} ms`;
 
-/** Render the median latency as a sparkline, with the latest p50 and p99 as text. */
-function renderLatency(history, kind, label) {
-  const samples = history.map((second) => second[kind]).filter(Boolean).slice(-HISTORY_S);
-  const newest = samples.at(-1);
-  if (!newest) return "–";
-  return html`<div class="trend">
-    <span class="now" title="p50 ${newest.p50} ms, p99 ${newest.p99} ms">${formatNumber(newest.p50)} ms</span>
-    <${Spark} values=${samples.map((sample) => sample.p50)} unit=" ms" label=${label} />
-  </div>`;
+/** Render a sparkline and its newest value, skipping the seconds without requests. */
+function renderTrend(history, valueOf, spark) {
+  const recent = history.points.filter(({ atMs }) => Date.now() - atMs <= 1000 * HISTORY_S);
+  const values = recent.map((point) => valueOf(point.values)).filter(Number.isFinite);
+  if (values.length === 0) return "–";
+  return html`<div class="trend"><span class="now">${formatNumber(values.at(-1))}${spark.unit}</span><${Spark} values=${values} ...${spark} /></div>`;
 }

@@ -121,6 +121,26 @@ async def test_shows_hit_ratio_and_latency(visitor: Visitor, cluster: Cluster) -
         return await hit_ratio.is_visible() and await write_latency.is_visible()
 
     await until(shows_traffic, "the page shows the hit ratio and the write latency")
+    await expect(page.get_by_role("img", name="Reads at nodes: between")).to_be_visible()
+
+
+async def test_write_spares_a_value_that_is_newer_than_the_displayed_one(
+    visitor: Visitor, cluster: Cluster
+) -> None:
+    visitor.expect_error("status of 409")
+    await write(cluster, 1, "flag")
+    page = await visitor.open(cluster.url(0))
+    await page.get_by_role("button", name="flag").click()
+    for value, text in ((False, "false"), (None, "null"), ("", '""'), ({}, "{}")):
+        await write(cluster, 1, "flag", value)
+        await page.get_by_role("button", name="Read on this node").click()
+        await expect(page.locator("pre")).to_have_text(text)
+    await page.get_by_role("button", name="Write on this node").click()
+    await write(cluster, 1, "flag", "theirs")
+    await page.get_by_label("Value", exact=True).fill("mine")
+    await page.get_by_role("button", name="Write", exact=True).click()
+    await expect(page.locator(".notification.bad")).to_be_visible()
+    assert (await request_json(cluster, 2, "/read?key=flag"))["value"] == "theirs"
 
 
 async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster: Cluster) -> None:
@@ -133,6 +153,10 @@ async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster
     await expect(page.get_by_text("Showing 100 of 10,")).to_be_visible()
     await expect(page.get_by_role("rowheader")).to_have_count(103)  # 100 keys and 3 nodes.
     search = page.get_by_role("searchbox")
+    await search.fill("many/0")
+    await expect(page.get_by_text("Showing 100 of 10,000 ")).to_be_visible()
+    await write(cluster, 0, "many/0x")  # This key sorts after the table's last row.
+    await expect(page.get_by_text("Showing 100 of 10,001 ")).to_be_visible()
     await search.fill("MANY/0987")
     await expect(cells(page, "many/09876")).to_have_text(["M", "I", "I"])
     await expect(page.get_by_role("rowheader")).to_have_count(13)
@@ -206,6 +230,7 @@ async def test_shows_a_failover_and_the_return_of_the_node(
     cluster.kill(2)
     await wait_for_backups(cluster, nodes=(0, 1))
     await expect(backups).to_contain_text("nodeC: down")
+    await expect(page.get_by_role("figure", name="Hit ratio")).to_contain_text("2 of 3 nodes")
     await expect(health).to_contain_text("Degraded")
     cluster.pause(1)
     await until(lacks_lease, "nodeA has lost its lease")

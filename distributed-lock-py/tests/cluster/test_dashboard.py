@@ -219,3 +219,62 @@ async def test_shows_value_and_minimum_hold(visitor: Visitor, cluster: LockClust
     await expect(row).to_contain_text("Released")
     await cluster.request(leader, "/admin/force_release", {"lock_name": "daily", "reason": "x"})
     await expect(row).to_have_count(0)
+
+
+async def test_force_release_spares_a_hold_granted_during_the_dialog(
+    visitor: Visitor, cluster: LockCluster
+) -> None:
+    from playwright.async_api import expect
+
+    page, leader = await open_dashboard(visitor, cluster)
+    await acquire(cluster, leader, "worker", "a-job")
+    await page.get_by_role("button", name="a-job").click()
+    for successor, notice in (("worker", "Nothing was released"), ("other", "no longer holds")):
+        await page.get_by_role("button", name="Release…").click()
+        await cluster.request(leader, "/release_all", {"client_id": "worker"})
+        await acquire(cluster, leader, successor, "a-job")
+        await page.get_by_label("Reason").fill("hung")
+        await page.keyboard.press("Enter")
+        await expect(page.locator(".notification")).to_contain_text(notice)
+        (holder,) = (await cluster.request(leader, "/locks/a-job")).json["holders"]
+        assert holder["client_id"] == successor
+
+
+@pytest.mark.parametrize(("lock", "shown"), [("a-book", 100), (".", 5)])
+async def test_shortened_list_of_holders_gives_the_total(
+    visitor: Visitor, cluster: LockCluster, lock: str, shown: int
+) -> None:
+    from playwright.async_api import expect
+
+    page, leader = await open_dashboard(visitor, cluster)
+    for number in range(120):
+        await acquire(cluster, leader, f"reader{number}", lock, lock_type="shared")
+    await page.get_by_role("button", name=lock, exact=True).click()
+    await expect(page.get_by_text(f"The first {shown} of 120.")).to_be_visible()
+
+
+async def test_shows_waiters_and_stalled_lock(visitor: Visitor, cluster: LockCluster) -> None:
+    from playwright.async_api import expect
+
+    page, leader = await open_dashboard(visitor, cluster)
+    grants = page.get_by_role("figure", name="Grants")
+    await expect(grants).to_contain_text("Granted 0/s")
+    await acquire(cluster, leader, "active", "election", value="a")
+    await acquire(cluster, leader, "hung-worker", "invoices")
+    waiting = asyncio.gather(
+        acquire(cluster, leader, "standby", "election", value="b", wait_ms=100_000),
+        acquire(cluster, leader, "next-worker", "invoices", wait_ms=100_000),
+    )
+    await expect(grants.get_by_role("img", name="Granted: between 0/s and 0/s")).to_have_count(0)
+    await expect(page.get_by_role("figure", name="Waiters")).to_contain_text("requests 2")
+    await page.goto(cluster.url(leader, "/"))
+    await visitor.enter_token(page, TOKEN)
+    banner = page.get_by_role("region", name="Health")
+    await expect(banner).to_contain_text("Needs attention", timeout=60_000)
+    await expect(banner).to_contain_text("waited for invoices")
+    await expect(banner).to_contain_text("held by hung-worker")
+    await expect(banner).not_to_contain_text("election")
+    for client in ("active", "hung-worker"):
+        await cluster.request(leader, "/release_all", {"client_id": client})
+    await waiting
+    await expect(banner).to_contain_text("Healthy")

@@ -43,9 +43,16 @@ async def test_banner_follows_partition_and_loss_of_nodes(visitor: Visitor, tmp_
         link = banner.get_by_role("link", name=f"node{leader + 1}")
         await expect(link).to_have_attribute("href", cluster.url(leader, "/"))
         await expect(stale).to_be_visible()
+        grants = page.get_by_role("figure", name="Grants")
+        await expect(grants).not_to_contain_text("0/s")
+        for number in range(50):
+            await cluster.request(leader, "/acquire", {"lock_name": f"n{number}", "client_id": "b"})
 
         cluster.heal()
         await expect(banner).to_contain_text("Healthy")
+        # Catching up on the missed grants must not look like a burst of new ones.
+        await expect(grants.get_by_text("Granted 0/s")).to_be_visible()
+        await expect(grants.get_by_role("img", name="Granted: between 0/s and 0/s")).to_be_visible()
         await expect(stale).to_be_hidden()
         cluster.kill(others[0])
         await expect(banner).to_contain_text(f"cannot reach node{others[0] + 1}. One more failure")

@@ -17,7 +17,7 @@ export function createSecret(live, prefix) {
 
 /** Let the user edit a secret. `current` is its newest history entry, or undefined if the token may not read it. */
 export async function editSecret(live, key, current) {
-  if (!current?.readable) return openEditor(live, { key });
+  if (!current?.readable) return openEditor(live, { key, expectedVersion: current && 0 }); // 0 means "no value".
   try {
     const query = new URLSearchParams({ key, version: current.version });
     const { value } = await live.request(`get?${query}`, { verbatim: "value" });
@@ -51,9 +51,12 @@ function describeExpiry({ deadlineMs }) {
 
 /** Ask for confirmation, then soft-delete a secret unless it has changed since `current`. */
 export async function deleteSecret(live, key, current) {
-  const text = "The current version is marked as deleted. The command “secure-store undelete” restores it.";
+  const text = `${current ? `Version ${current.version}` : "Whichever version is current when you confirm"} is marked as deleted. The command “secure-store undelete” restores it.`;
   if (!(await confirmDialog({ title: `Delete ${key}?`, text, action: "Delete", danger: true }))) return;
-  await runAction(() => write(live, "delete", { key, expected_version: current?.version }), () => `Deleted ${key}.`);
+  const explainConflict = (failure) => {
+    throw failure.status === CONFLICT ? new Error(`Nothing was deleted. ${describeFailure(failure, false)}`) : failure;
+  };
+  await runAction(() => write(live, "delete", { key, expected_version: current?.version }).catch(explainConflict), () => `Deleted ${key}.`);
 }
 
 /**

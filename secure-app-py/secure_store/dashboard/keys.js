@@ -58,7 +58,8 @@ export class Keys {
         this.#names = names.slice(0, MAX_ROWS);
       } else if (!exists) this.#names = this.#names.filter((name) => name !== key);
     }
-    if (more) this.load().catch(() => {});
+    // Keys beyond the list take the place of deleted ones.
+    if (more || (this.#hasMore && this.#names.length < MAX_ROWS)) this.load().catch(() => {});
   }
 
   #search(event) {
@@ -92,7 +93,7 @@ export class Keys {
     else {
       try {
         const { value } = await this.#live.request(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
-        opened.revealed[version] = typeof value === "string" ? value : JSON.stringify(value, null, 2);
+        opened.revealed[version] = formatValue(value);
       } catch (error) {
         opened.error = error.message;
       }
@@ -149,11 +150,17 @@ export class Keys {
                 ? html`<button class="small" aria-expanded=${entry.version in revealed} aria-label="${entry.version in revealed ? "Hide" : "Show"} version ${entry.version}"
                     onClick=${() => this.#toggleValue(opened, entry.version)}>${entry.version in revealed ? "Hide" : "Show"}</button>${expiry(entry)}`
                 : html`<span class="soft">${unreadableReason(entry)}</span>`}
-                ${entry.version in revealed && html`<pre>${revealed[entry.version]}</pre>`}</td>
+                ${entry.readable && entry.version in revealed && html`<pre>${revealed[entry.version]}</pre>`}</td>
             </tr>`)}
           </tbody>
         </table>`}`;
   }
+}
+
+/** Format a value. Text is quoted only if it would look blank, or like a number, a boolean or null. */
+function formatValue(value) {
+  const isPlainText = typeof value === "string" && !/^(\s*|true|false|null|-?[\d.]+)$/.test(value);
+  return isPlainText ? value : JSON.stringify(value, null, 2);
 }
 
 function expiry({ expires_ms: at }) {

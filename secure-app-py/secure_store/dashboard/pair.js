@@ -1,18 +1,14 @@
 // The replication section: the role of each node and the lag of the replica.
 
-import { Spark, formatDuration, formatNumber, html, nodeLink } from "./kit.js";
+import { formatDuration, formatNumber, html, nodeLink } from "./kit.js";
 
-const HISTORY_S = 120; // Length of the sparkline.
-const RATE_WINDOW_S = 10; // The write rate is averaged over this window.
 const STALE_AFTER_MS = 4000; // A node normally reports its state every second.
 
 export class Pair {
   #states = new Map(); // Maps a node's name to its latest status and the time of arrival.
-  #seqSamples = []; // The primary's last sequence number, sampled once per second.
 
   onState(state) {
     this.#states.set(state.id, { ...state, at: Date.now() });
-    if (state.role === "primary") this.#seqSamples = [...this.#seqSamples, state.last_seq].slice(-HISTORY_S - RATE_WINDOW_S);
   }
 
   /** Return the latest status of this node, and that of its peer if the peer is still reporting. */
@@ -32,15 +28,12 @@ export class Pair {
     const nodes = [local, isPeerReporting ? peer : unreachablePeer].filter(Boolean);
     if (nodes[1]?.role === "primary" || local.role === "replica") nodes.reverse();
     const [primary, replica] = nodes;
-    // The write rate at each sample, averaged over the preceding window.
-    const rates = this.#seqSamples.map((seq, at) => Math.max(0, seq - this.#seqSamples[Math.max(0, at - RATE_WINDOW_S)]) / Math.min(at, RATE_WINDOW_S)).slice(1).slice(-HISTORY_S);
     return html`
       <section aria-labelledby="pair">
         <div class="head"><h2 id="pair">Replication</h2><span class="soft">${MODES[local.mode]}</span></div>
         <div class="pair">
           ${node(primary, localId)}
           ${replica && html`${link(local, primary, replica, isPeerReporting)}${node(replica, localId)}`}
-          <div class="rate"><span class="label">Writes/s</span><${Spark} values=${rates} label="Writes per second" /></div>
         </div>
         ${local.witness && failoverReadiness(local.witness)}
       </section>`;

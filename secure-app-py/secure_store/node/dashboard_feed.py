@@ -1,6 +1,7 @@
 """The server-sent events that feed the dashboard.
 
-* `state`: the body of `GET /status`, once per second.
+* `state`: the body of `GET /status`, once per second. For the charts, it also has some `counters`
+  of `GET /metrics`, which any token may read, and the monotonic time `clock_ms`.
 * `keys`: the changed keys that the subscriber may list. `there` maps each name to whether the key
   now exists. Values are never sent.
 * `rights`: a notice that a policy has changed, so the dashboard must reload its permissions.
@@ -31,6 +32,8 @@ PUSHES_PER_STATE = 2
 MAX_KEYS = 100  # If more keys have changed, the dashboard reloads its list.
 MAX_LINES = 100
 MAX_EARLIER_LINES = 5_000  # With a scrape every 15 s, this reaches back 20 hours.
+# Unlike `requests`, these do not count health checks, which every dashboard sends once per second.
+_CHARTED_COUNTERS = ("gets", "writes", "forbidden", "unauthenticated", "throttled")
 
 
 class _Entry(msgspec.Struct):
@@ -60,7 +63,7 @@ class DashboardFeed:
     def on_subscribe(self, subscriber: Subscriber) -> None:
         """Send the initial state to a new subscriber, and start pushing updates."""
         if subscriber.has_requested("state"):
-            subscriber.send_event("state", self._service.health.status())
+            subscriber.send_event("state", self._build_state())
         if self._push_task is None or self._push_task.done():
             self._push_task = start_restarting("dashboard updates", self._push_loop)
 
@@ -96,15 +99,22 @@ class DashboardFeed:
         for subscriber in self._events.subscribers_of("keys"):
             subscriber.send_event("rights", {})
 
+    def _build_state(self) -> dict[str, object]:
+        return {
+            **self._service.health.status(),
+            "counters": {name: getattr(self._service.metrics, name) for name in _CHARTED_COUNTERS},
+            "clock_ms": round(1000 * asyncio.get_running_loop().time()),
+        }
+
     async def _push_loop(self) -> None:
         push_count = 0
         while any(subscriber.kinds is not None for subscriber in self._events.subscribers):
             await asyncio.sleep(PUSH_INTERVAL_S)
             push_count = (push_count + 1) % PUSHES_PER_STATE
             if push_count == 0 and (subscribers := self._events.subscribers_of("state")):
-                status = self._service.health.status()
+                state = self._build_state()
                 for subscriber in subscribers:
-                    subscriber.send_event("state", status)
+                    subscriber.send_event("state", state)
             self._push_keys()
             await self._push_audit_lines()
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import re
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -283,7 +286,7 @@ async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair)
     search = page.get_by_role("searchbox", name="Search the audit log")
     await search.fill("pair.started")
     await page.get_by_role("button", name="Search the whole log").click()
-    await expect(page.get_by_text("The whole log has been searched.")).to_be_visible()
+    await expect(page.get_by_text("log of nodeA and nodeB has been searched")).to_be_visible()
     for node in ("nodeA", "nodeB"):
         startup_row = log.get_by_role("row").filter(has_text=f"node:{node}").first
         await expect(startup_row).to_contain_text("demo tokens on")
@@ -315,6 +318,86 @@ async def test_key_list_is_limited_and_filtered_by_prefix(visitor: Visitor, clus
     await expect(key_button(page, "many/0099")).to_be_visible()
     await expect(key_button(page, "many/0100")).to_have_count(0)
     await expect(page.get_by_text("Showing the first 100 keys")).to_be_visible()
-    await page.get_by_role("searchbox").fill("many/987")
+    await page.get_by_label("Filter keys").fill("many/987")
     await expect(key_button(page, "many/9876")).to_be_visible()
     await expect(page.get_by_role("table", name="Keys").get_by_role("row")).to_have_count(11)
+
+
+async def test_deleted_keys_are_replaced_by_the_next_ones(visitor: Visitor, cluster: Pair) -> None:
+    keys = [f"a/{n:03}" for n in range(101)]
+    ops = [{"op": "set", "key": key, "value": 1} for key in keys]
+    await request_json(cluster, "POST", "/txn", {"ops": ops})
+    page = await open_dashboard(visitor, cluster, 0, USER_TOKEN)
+    await expect(key_button(page, keys[0])).to_be_visible()
+    ops = [{"op": "delete", "key": key} for key in keys[:100]]
+    await request_json(cluster, "POST", "/txn", {"ops": ops})
+    await expect(key_button(page, keys[100])).to_be_visible()
+
+
+async def test_values_are_distinct_and_delete_spares_a_newer_version(
+    visitor: Visitor, cluster: Pair
+) -> None:
+    visitor.expect_error("status of 409")
+    page = await open_dashboard(visitor, cluster, 1, ADMIN_TOKEN)
+    values = [False, "false", None, "", 0, {}]
+    for value in values:
+        await request_json(cluster, "POST", "/set", {"key": "a/kinds", "value": value})
+    await key_button(page, "a/kinds").click()
+    for version, value in enumerate(values, 1):
+        await key_button(page, f"Show version {version}").click()
+        await expect(page.locator("pre").first).to_have_text(json.dumps(value))
+    await key_button(page, "Delete a/kinds").click()
+    await request_json(cluster, "POST", "/set", {"key": "a/kinds", "value": "newer"})
+    await key_button(page, "Delete").click()
+    await expect(page.get_by_text("Nothing was deleted")).to_be_visible()
+    assert (await newest_version(cluster, "a/kinds"))["readable"]
+
+
+async def test_distant_expiry_has_a_date(visitor: Visitor, cluster: Pair) -> None:
+    body = {"roles": ["user"], "name": "weekly", "ttl_ms": 7 * 86_400_000}
+    await request_json(cluster, "POST", "/tokens", body)
+    page = await open_dashboard(visitor, cluster, 0, ADMIN_TOKEN)
+    row = page.get_by_role("table", name="Tokens").get_by_role("row", name="weekly")
+    await expect(row.get_by_role("cell").last).to_have_text(re.compile(r"^\d+ [A-Z]"))
+
+
+async def test_charts_count_the_peer_and_not_the_dashboard(visitor: Visitor, cluster: Pair) -> None:
+    page = await open_dashboard(visitor, cluster, 0, USER_TOKEN)
+    requests = page.get_by_role("figure", name="Requests")
+    await expect(requests).to_contain_text("Both nodesReads 0/sWrites 0/s")
+    async with cluster.client(1, USER) as client:
+        await http_request(client, "GET", "/get?key=shop/password")
+        assert (await http_request(client, "GET", "/policies")).status == 403
+    for series in ("Reads", "Forbidden"):
+        await expect(page.get_by_role("img", name=f"{series}: between 0/s and 0/s")).to_be_hidden()
+    await expect(page.get_by_text("Recent denials")).to_be_hidden()  # It needs the audit right.
+
+
+async def test_busy_log_hides_neither_denials_nor_search_results(
+    visitor: Visitor, cluster: Pair
+) -> None:
+    token = await request_json(cluster, "POST", "/tokens", {"roles": ["user"], "name": "mailer"})
+
+    async def deny_before_burst(key: str) -> None:
+        async with cluster.client(1, {"Authorization": f"Bearer {token['token']}"}) as client:
+            reply = await http_request(client, "POST", "/set", {"key": key, "value": 1})
+            assert reply.status == 403
+            for _ in range(650):
+                await http_request(client, "GET", f"/get?key=after/{key}")
+
+    await deny_before_burst("earlier")
+    page = await open_dashboard(visitor, cluster, 0, ADMIN_TOKEN)
+    rows = page.get_by_role("table", name="denials").get_by_role("row", name="mailer")
+    await expect(rows).to_contain_text("earlier")
+    log = page.get_by_role("region", name="Audit log")
+    async with asyncio.timeout(60):
+        while not await log.get_by_text("has skipped entries").is_visible():
+            await deny_before_burst("later")
+    await expect(rows.filter(has_text="later")).to_be_visible(timeout=60_000)
+
+    await log.get_by_role("searchbox").fill("after/earlier")
+    done, button = log.get_by_text("has been searched"), log.locator(".more button:enabled")
+    while not await done.is_visible():
+        await log.evaluate("log => log.querySelector('.more button')?.click()")
+        await expect(done.or_(button)).to_be_visible()
+    await expect(log.locator("tbody tr")).to_have_count(650)

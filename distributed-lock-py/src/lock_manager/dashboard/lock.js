@@ -1,19 +1,21 @@
-// The lock manager's dashboard: nodes, recent events, the wait-for graph and locks.
+// The lock manager's dashboard: charts, nodes, recent events, the wait-for graph and locks.
 
+import { Chart, History } from "./charts.js";
 import { waitGraph } from "./graph.js";
 import { assessHealth, findLeader } from "./health.js";
 import {
-  Bar, Frame, Live, Loader, Spark, Stale, Table, confirmDialog, describePeerError, draw, formatDuration, formatNumber,
-  formatTime, formatTimestamp, html, nodeLink, redraw, runAction,
+  Bar, Frame, Live, Loader, Stale, Table, confirmDialog, describePeerError, draw, formatDuration, formatNumber,
+  formatTime, formatTimestamp, html, nodeLink, pluralize, redraw, runAction,
 } from "./kit.js";
 import { RaftDiagram } from "./raft.js";
 
-const SAMPLES_PER_MINUTE = 120; // Metrics arrive twice per second.
 const MAX_EVENTS = 30;
 const MAX_EDGES = 200;
 const DEADLOCK_HIGHLIGHT_MS = 60_000;
 const NODES_RELOAD_MS = 900;
 const MIN_LOCKS_RELOAD_MS = 450;
+const STALLS_RELOAD_MS = 2000;
+const MAX_NAMED_HOLDERS = 3;
 
 let nodes = [];
 let metrics = {};
@@ -23,12 +25,14 @@ let searchText = "";
 let expandedLock = null; // The expanded lock: { lock_name, holders, waiters, at }.
 let lastDeadlock = null;
 let recentEvents = [];
-let grants = []; // Grants per second over the last minute.
+let stalls = []; // The locks whose waiters make no progress, longest first: { lock_name, holders, waiters, seconds }.
+let knownCommitIndex = Infinity; // The leader's commit index one reload ago. A node that keeps up has applied it.
+const history = new History({ maxGapMs: 2000 }); // Metrics arrive twice per second.
 
 const live = new Live({
   kinds: ["past", "figures", "leader", "expired", "deadlock", "forced", "lecture"],
   async begin() {
-    grants = [];
+    knownCommitIndex = Infinity;
     metrics = {};
     await Promise.all([nodesLoader.now(), locksLoader.now()]);
   },
@@ -37,17 +41,33 @@ const live = new Live({
 });
 
 const nodesLoader = new Loader(async () => {
-  nodes = (await live.request("nodes")).nodes;
+  const response = await live.request("nodes");
+  const previousLeader = live.state === "live" && isUpToDate() && findLeader(nodes);
+  knownCommitIndex = (previousLeader || findLeader(response.nodes) || response.nodes[0]).status.commit_index;
+  nodes = response.nodes;
   return NODES_RELOAD_MS;
+});
+
+/** Fetch a lock's holders and waiters, from this node unless `consistency` is "linearizable". */
+async function loadLock(name, consistency = "stale") {
+  if (!/^\.\.?$/.test(name)) return live.request(`locks/${encodeURIComponent(name)}?consistency=${consistency}`, { headers: { "X-Forward": "true" } });
+  // Browsers remove "." and ".." from URL paths. The overview has the first few holders and waiters.
+  const overview = await live.request(`overview?search=${name}`);
+  return overview.locks.find((lock) => lock.lock_name === name) ?? { lock_name: name, holders: [], waiters: [] };
+}
+
+const stallsLoader = new Loader(async () => {
+  const durations = Object.entries(metrics.stalled_seconds ?? {}).sort(([, a], [, b]) => b - a);
+  const stalledLocks = await Promise.all(durations.map(async ([name, seconds]) => ({ ...(await loadLock(name)), seconds })));
+  stalls = stalledLocks.filter(({ holders }) => holders.length > 0);
+  return STALLS_RELOAD_MS;
 });
 
 const locksLoader = new Loader(async (isWanted) => {
   const overview = await live.request(`overview?search=${encodeURIComponent(searchText)}`);
   const graph = (searchText || overview.locks.some((lock) => lock.waited_for_by)) && await live.request(`wait-graph?consistency=stale&most=${MAX_EDGES}`);
   const name = expandedLock?.lock_name;
-  const details = name && (/^\.\.?$/.test(name) // Browsers remove "." and ".." from URL paths.
-    ? overview.locks.find((lock) => lock.lock_name === name)
-    : await live.request(`locks/${encodeURIComponent(name)}?consistency=stale`));
+  const details = name && await loadLock(name);
   if (isWanted()) {
     locks = { ...overview, at: performance.now() };
     edges = graph || { edges: [] };
@@ -60,9 +80,10 @@ const locksLoader = new Loader(async (isWanted) => {
 /** Handle a server event. "figures" carries the metrics, and "past" replays events from before the page connected. */
 function handleEvent(kind, data) {
   if (kind === "figures") {
-    if (metrics.grants !== undefined) grants = [...grants, 2 * (data.grants - metrics.grants)].slice(-SAMPLES_PER_MINUTE);
-    if (data.commands !== metrics.commands) locksLoader.soon();
+    if (["commands", "locks", "waiters"].some((name) => data[name] !== metrics[name])) locksLoader.soon();
     metrics = data;
+    recordMetrics(data);
+    stallsLoader.soon();
     nodesLoader.soon();
   } else if (kind === "past") {
     recentEvents = [];
@@ -84,6 +105,20 @@ function showNewLeader({ term, leader_id: leader }) {
   }
   nodesLoader.now();
 }
+
+// Charts
+
+/** Add a sample to the charts. Every node applies every command, so its counters are the cluster's unless it lags. */
+function recordMetrics({ grants, timeouts, waiters, term, applied_index: appliedIndex }) {
+  const isCurrent = isUpToDate() && appliedIndex >= knownCommitIndex;
+  history.record(isCurrent ? { cluster: { counters: { grants, timeouts }, gauges: { waiters }, epoch: term } } : {});
+}
+
+const Charts = () => html`
+  <div class="charts">
+    <${Chart} title="Grants" scope="Cluster" unit="/s" history=${history} series=${[{ label: "Granted", value: "grants" }, { label: "Timed out", value: "timeouts", color: "bad" }]} />
+    <${Chart} title="Waiters" scope="Cluster" history=${history} series=${[{ label: "Waiting requests", value: "waiters", color: "c2" }]} />
+  </div>`;
 
 // Recent events
 
@@ -172,7 +207,11 @@ function MinimumHold({ hold, at }) {
 
 const HoldValue = ({ hold }) => hold.value && html`<div class="soft value" title=${hold.value}>${hold.value}</div>`;
 
-async function forceRelease(lock, { client_id: client, released }) {
+/** Ask for confirmation, then release a client's holds of a lock, unless they are no longer among the displayed `holders`. */
+async function forceRelease({ lock_name: lock, holders }, client) {
+  const isOwn = (hold) => hold.client_id === client;
+  const isDisplayed = (hold) => holders.some((shown) => shown.fencing_token === hold.fencing_token && shown.released === hold.released);
+  const released = holders.filter(isOwn).every((hold) => hold.released);
   const form = await confirmDialog({
     title: `Force-release ${lock}?`,
     text: released
@@ -185,7 +224,12 @@ async function forceRelease(lock, { client_id: client, released }) {
   if (!form) return;
   const body = { lock_name: lock, client_id: client, reason: form.reason };
   await runAction(
-    () => live.request("admin/force_release?forward=true", { method: "POST", body }),
+    async () => {
+      // The route accepts no fencing token, so it would also release a hold that was granted while the dialog was open.
+      const current = (await loadLock(lock, "linearizable")).holders.filter(isOwn);
+      if (!current.every(isDisplayed)) throw new Error(`Nothing was released, because the hold of ${client} on ${lock} has changed.`);
+      return current.length > 0 ? live.request("admin/force_release?forward=true", { method: "POST", body }) : { count: 0 };
+    },
     ({ count }) => (count ? `Released ${lock} from ${client}` : `${client} no longer holds ${lock}`),
   );
   locksLoader.now();
@@ -199,24 +243,33 @@ function toggleDetails(name) {
 
 const ClientList = ({ names, total }) => html`${names.join(", ")}${total > names.length && html`<span class="soft"> and ${formatNumber(total - names.length)} more</span>`}`;
 
+/** Describe a stalled lock for the banner. The advice follows the last one. */
+function describeStall({ lock_name: name, holders, waiters, seconds }, index) {
+  const names = holders.slice(0, MAX_NAMED_HOLDERS).map((hold) => hold.client_id);
+  return {
+    reason: html`Clients have waited for <b>${name}</b> for ${formatDuration(1000 * seconds)} without progress. It is held by <b><${ClientList} names=${names} total=${holders.length} /></b>, and has ${pluralize(waiters.length, "waiter")} now.`,
+    action: index === stalls.length - 1 && "Check whether the holder is hung. If so, stop its process, or open the lock below and release it.",
+  };
+}
+
 function LockDetails({ lock }) {
   const { holders, waiters, at } = lock;
   return html`
     <div class="columns">
       <div><h3>Holders</h3>
-        <${Table} label="holders" rows=${holders} keyOf=${(hold) => `${hold.fencing_token} ${hold.client_id}`} textOf=${(hold) => hold.client_id} empty="No holders." columns=${[
+        <${Table} label="holders" rows=${holders} total=${lock.held_by} isLoaded=${at > 0} keyOf=${(hold) => `${hold.fencing_token} ${hold.client_id}`} textOf=${(hold) => hold.client_id} empty="No holders." columns=${[
           { title: "Client", cell: (hold) => html`${hold.client_id}<${HoldValue} hold=${hold} />`, name: true },
           { title: "Type", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
           { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, secondary: true },
           { title: "Lease", cell: (hold) => html`<${Lease} hold=${hold} at=${at} />` },
-          { title: "", cell: (hold) => html`<button class="small" onClick=${() => forceRelease(lock.lock_name, hold)}>Release…</button>` },
+          { title: "", cell: (hold) => html`<button class="small" onClick=${() => forceRelease(lock, hold.client_id)}>Release…</button>` },
         ]} />
       </div>
       <div><h3>Waiters, in queue order</h3>
-        <${Table} label="waiters" rows=${waiters} keyOf=${(waiter) => waiter.position + waiter.client_id} textOf=${(waiter) => waiter.client_id} empty="No waiters." columns=${[
+        <${Table} label="waiters" rows=${waiters} total=${lock.waited_for_by} isLoaded=${at > 0} keyOf=${(waiter) => waiter.position + waiter.client_id} textOf=${(waiter) => waiter.client_id} empty="No waiters." columns=${[
           { title: "Client", cell: (waiter) => waiter.client_id, name: true },
           { title: "Type", cell: (waiter) => waiter.lock_type },
-          { title: "Waiting for", cell: (waiter) => formatDuration(waiter.waiting_ms), number: true },
+          { title: "Waiting for", cell: (waiter) => formatDuration(waiter.waiting_ms + performance.now() - at), number: true },
         ]} />
       </div>
     </div>`;
@@ -228,14 +281,14 @@ const Locks = () => html`
   <section aria-labelledby="locks">
     <div class="head">
       <h2 id="locks">Locks</h2>
-      <span class="soft" hidden=${!locks.at}>${formatNumber(locks.matching)} ${searchText ? "found" : "in use"}, ${formatNumber(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
-      <span class="right"><span class="soft">${formatNumber(grants.at(-1) ?? 0)} grants/s</span><${Spark} values=${grants} label="Grants per second" /></span>
+      <span class="soft" hidden=${!locks.at}>${formatNumber(locks.matching)} ${searchText ? "found" : "in use"}, most waiters first</span>
     </div>
     <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} isLoaded=${locks.at > 0} empty="No locks are in use."
       search=${(text) => { searchText = text; locksLoader.now(); }}
       opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} />`} columns=${[
         { title: "Lock", name: true, cell: ({ lock_name: name, ...lock }) => html`
           <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => toggleDetails(name)}>${name}</button>
+          ${stalls.some((stall) => stall.lock_name === name) && html`${" "}<span class="tag warn">Stalled</span>`}
           <div class="soft narrow-only">${describeType(lock)}</div>` },
         { title: "Type", cell: describeType, secondary: true },
         { title: "Held by", name: true, cell: (lock) => html`<${ClientList} names=${lock.holders.map((hold) => hold.client_id)} total=${lock.held_by} />${lock.held_by === 1 && html`<${HoldValue} hold=${lock.holders[0]} />`}` },
@@ -252,7 +305,7 @@ function Waits() {
   return html`
     <section aria-labelledby="waits">
       <div class="head"><h2 id="waits">Wait-for graph</h2>
-        ${edges.truncated && html`<span class="soft">Showing the longest waits</span>`}
+        ${edges.truncated && html`<span class="soft">Incomplete: drawn from the first ${MAX_EDGES} waits, starting with the oldest</span>`}
       </div>
       ${deadlock && html`<p class="bad" role="alert">
         Deadlock prevented at ${formatTime(deadlock.at)}: ${deadlock.cycle[0]} requested ${deadlock.locks.join(", ")} and would have waited for
@@ -274,8 +327,9 @@ function isCut(id, peerId) {
 }
 
 draw(() => html`
-  <${Frame} name="Lock manager" node=${nodes[0]?.id} live=${live} health=${assessHealth(nodes)}>
+  <${Frame} name="Lock manager" node=${nodes[0]?.id} live=${live} health=${assessHealth(nodes)} problems=${stalls.map(describeStall)}>
     ${nodes[0]?.status.classroom && html`<${RaftDiagram} live=${live} ids=${nodes.map(({ id }) => id).sort()} isCut=${isCut} />`}
+    <${Charts} />
     <div class="columns"><${Nodes} /><${RecentEvents} /></div>
     <${Stale} when=${live.state === "live" && !isUpToDate()} reason="this node is not in contact with a leader">
       <${Waits} />

@@ -13,6 +13,7 @@ from secure_store.api.service import VersionInfo
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import PutPolicy, PutValue
+from secure_store.metrics import Metrics
 from secure_store.node import dashboard_feed
 from secure_store.node.dashboard_feed import MAX_KEYS, MAX_LINES, DashboardFeed
 
@@ -51,6 +52,7 @@ class Dashboards:
             node_id=self.node.node_id,
             events=self.hub,
             health=self.node,
+            metrics=Metrics(),
             authorizer=self.node,
             reader=self.node,
             audit_access=self.node,
