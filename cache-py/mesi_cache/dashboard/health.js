@@ -1,6 +1,8 @@
 // What the clients of this node get right now, derived from the latest `nodes` event.
 
-const RECENT_EVICTION_MS = 300_000; // Values are evicted in rounds, which can be minutes apart.
+import { formatDuration } from "./kit.js";
+
+const RECENT_EVICTION_MS = 900_000; // The same window as the alert's. Rounds of eviction can be minutes apart.
 
 /** Return the IDs of the homes whose keys this node cannot serve. */
 export function unavailableHomes(backups, nodes) {
@@ -46,11 +48,13 @@ export function assessHealth(backups, nodes) {
 
 /** Return the `problems` of the health banner. `figures` maps each node's ID to its counters. */
 export function findProblems(figures) {
-  const evicting = Object.keys(figures).filter((id) => (figures[id].disk_eviction_age_ms ?? Infinity) < RECENT_EVICTION_MS).sort().join(", ");
-  return evicting ? [{
-    reason: `Values were evicted in the last five minutes for lack of disk space on ${evicting}. Clients no longer find those keys.`,
-    action: `Free space on the disk of ${evicting}, or enlarge it.`,
-  }] : [];
+  const ageMs = (id) => figures[id].disk_eviction_age_ms ?? Infinity;
+  const ids = Object.keys(figures).filter((id) => ageMs(id) < RECENT_EVICTION_MS).sort();
+  if (ids.length === 0) return [];
+  return [{
+    reason: `Values were evicted for lack of disk space on ${ids.join(", ")}, most recently ${formatDuration(Math.min(...ids.map(ageMs)))} ago. Clients no longer find those keys.`,
+    action: `Free space on the disk of ${ids.join(", ")}, or enlarge it.`,
+  }];
 }
 
 function degraded(reason, action) {

@@ -240,9 +240,9 @@ async def test_force_release_spares_a_hold_granted_during_the_dialog(
         assert holder["client_id"] == successor
 
 
-@pytest.mark.parametrize(("lock", "shown"), [("a-book", 100), (".", 5)])
+@pytest.mark.parametrize(("lock", "row_count"), [("a-book", 100), (".", 5)])
 async def test_shortened_list_of_holders_gives_the_total(
-    visitor: Visitor, cluster: LockCluster, lock: str, shown: int
+    visitor: Visitor, cluster: LockCluster, lock: str, row_count: int
 ) -> None:
     from playwright.async_api import expect
 
@@ -250,7 +250,7 @@ async def test_shortened_list_of_holders_gives_the_total(
     for number in range(120):
         await acquire(cluster, leader, f"reader{number}", lock, lock_type="shared")
     await page.get_by_role("button", name=lock, exact=True).click()
-    await expect(page.get_by_text(f"The first {shown} of 120.")).to_be_visible()
+    await expect(page.get_by_text(f"The first {row_count} of 120.")).to_be_visible()
 
 
 async def test_shows_waiters_and_stalled_lock(visitor: Visitor, cluster: LockCluster) -> None:
