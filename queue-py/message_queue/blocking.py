@@ -277,6 +277,11 @@ class Message(Wrapped[client.Message]):
         return self._inner.enqueued_at
 
     @property
+    def nack_reason(self) -> str | None:
+        """Why the last attempt at a dead letter failed, or None if its consumer gave no reason."""
+        return self._inner.nack_reason
+
+    @property
     def dead_letter(self) -> dict[str, str | None]:
         """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
         return self._inner.dead_letter

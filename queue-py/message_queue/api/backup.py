@@ -141,6 +141,7 @@ class _Provenance(Struct, forbid_unknown_fields=True):
     priority: Annotated[int, Meta(ge=0, le=9)] = 0
     group_id: str | None = None
     topic: str = ""
+    nack_reason: str = ""
 
 
 _restore_decoder = msgspec.json.Decoder(RestoreBody)

@@ -20,6 +20,7 @@ from message_queue.api.acks import PendingAck, settle
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.schemas import (
     ConsumeQuery,
+    NackBody,
     NoQuery,
     PeekQuery,
     QueuesQuery,
@@ -44,7 +45,7 @@ from message_queue.api.schemas import (
 )
 from message_queue.api.service import Delivered, Service, poll
 from message_queue.api.stream import Streams
-from message_queue.core.operations import Consume, Operation, Peek, Purge, Response
+from message_queue.core.operations import Consume, Operation, Peek, Purge, PurgeMessage, Response
 from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.application import run_handler
@@ -56,6 +57,7 @@ _settings_decoder = msgspec.json.Decoder(SettingsBody)
 _redrive_decoder: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decoder(
     RedriveBody | None
 )
+_nack_decoder = msgspec.json.Decoder(NackBody)
 _ring_decoder = msgspec.json.Decoder(RingBody)
 MAX_CACHED_QUERY_BYTES = 512
 """Longest consume query that is cached after parsing, since consumers repeat their queries."""
@@ -88,7 +90,9 @@ class Handlers:
 
     def nack(self, request: Request) -> None:
         """Handle `POST /nack`."""
-        operation = parse_nack(request.body, self._access.scope(request.headers).patterns)
+        operation = parse_nack(
+            decode_json(request.body, _nack_decoder), self._access.scope(request.headers).patterns
+        )
         self._service.begin(operation, partial(respond_safely, request), read_forward(request))
 
     def extend(self, request: Request) -> None:
@@ -209,6 +213,11 @@ class Handlers:
         operation = Purge(self._queue_name(request), delete=False)
         await self._execute(operation, request, forward=read_forward(request))
 
+    async def purge_message(self, request: Request) -> None:
+        """Handle `DELETE /queues/{queue}/messages/{id}`."""
+        operation = PurgeMessage(self._queue_name(request), path_name(request, "id"))
+        await self._execute(operation, request, forward=read_forward(request))
+
     async def delete(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}`."""
         operation = Purge(self._queue_name(request), delete=True)
@@ -219,10 +228,14 @@ class Handlers:
         query = read_query(request.target, RedriveQuery)
         body = decode_json(request.body, _redrive_decoder) if request.body else None
         limit = body.max if body is not None and query.max is None else query.max
+        message_id = query.id or (body.id if body is not None else None) or None
         name, scope = self._queue_name(request), self._access.scope(request.headers)
         if scope is not UNLIMITED:
             await self._check_sources(name, scope)
-        respond(await self._service.redrive(name, limit, query.forward, scope.patterns), request)
+        respond(
+            await self._service.redrive(name, limit, query.forward, scope.patterns, message_id),
+            request,
+        )
 
     async def _check_sources(self, queue: str, scope: Scope) -> None:
         """Raise `ApiError` if `queue` is the dead-letter queue of a queue outside `scope`.

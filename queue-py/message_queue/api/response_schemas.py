@@ -66,6 +66,8 @@ class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
             "b-1a2b3c4d000400-1-1604"
         source: For a dead letter, the queue that it came from. Example: "jobs"
         reason: For a dead letter, why it was moved. Example: "max_deliveries"
+        nack_reason: For a dead letter, the reason of the nack that ended its last attempt, if any.
+            Example: "KeyError at shop/orders.py:42"
         deliveries: For a dead letter, the number of deliveries in its source queue. Example: 5
         priority: For a dead letter, its priority in its source queue. Example: 0
         group_id: The group, if the message has one. Example: "customer-4"
@@ -81,6 +83,7 @@ class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
     source_id: str = ""
     source: str = ""
     reason: str = ""
+    nack_reason: str = ""
     deliveries: Size = 0
     priority: Size = 0
     group_id: str = ""
@@ -211,6 +214,18 @@ class Configured(Struct, forbid_unknown_fields=True):
     settings: QueueSettings
 
 
+class RedriveStats(Struct, forbid_unknown_fields=True):
+    """The progress of a redrive.
+
+    Attributes:
+        status: `redriving` means that the move continues in the background.
+        messages: The number of messages moved so far. Example: 3
+    """
+
+    status: Literal["redriven", "redriving"]
+    messages: Size
+
+
 class QueueStats(Struct, forbid_unknown_fields=True):
     """The statistics, settings and placement of a queue.
 
@@ -232,6 +247,8 @@ class QueueStats(Struct, forbid_unknown_fields=True):
         replicas: The addresses of the nodes that store the partition. Example: ["127.0.0.1:8000",
             "127.0.0.1:8001"]
         epoch: A number that increases with each new owner. Example: 1024
+        redrive: For a dead-letter queue, the latest redrive that its current owner has worked on.
+            Listings omit this field.
     """
 
     queue: str
@@ -248,6 +265,7 @@ class QueueStats(Struct, forbid_unknown_fields=True):
     owner: str | None
     replicas: list[str]
     epoch: Size
+    redrive: RedriveStats | None = None
 
 
 class QueueList(Struct, forbid_unknown_fields=True):
@@ -278,21 +296,18 @@ class Purged(Struct, forbid_unknown_fields=True):
     messages: Size
 
 
-class Redriven(Struct, forbid_unknown_fields=True):
+class Redriven(RedriveStats, forbid_unknown_fields=True):
     """The result of a redrive.
 
     Attributes:
-        status: `redriving` means that the move continues in the background.
         queue: The dead-letter queue. Example: "jobs.dead"
-        messages: The number of messages moved so far. Example: 3
-        remaining: The number of messages that are still in the dead-letter queue. Example: 0
+        remaining: The number of messages that are still in the dead-letter queue, including those
+            that this redrive does not move. Example: 0
         missing: The deleted source queues whose dead letters were left in place. Example:
             ["old-jobs"]
     """
 
-    status: Literal["redriven", "redriving"]
     queue: str
-    messages: Size
     remaining: Size
     missing: list[str] = []
 

@@ -217,6 +217,25 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             path_params=_QUEUE_PARAMETER,
         ),
         Route(
+            "DELETE",
+            "/queues/{queue}/messages/{id}",
+            handlers.purge_message,
+            "Remove one message, such as a dead letter",
+            "admin",
+            query=RouteQuery,
+            response_types=(Purged,),
+            responses={
+                404: "The queue has no such message",
+                409: "The message is in flight, or a node runs an older release",
+                **_ROUTED_STATUSES,
+            },
+            description="For a dead letter, the queue in the path is the dead-letter queue.",
+            path_params={
+                **_QUEUE_PARAMETER,
+                "id": 'The ID that a peek at the queue shows. Example: "b-1a2b3c4d000400-1-1604"',
+            },
+        ),
+        Route(
             "POST",
             "/queues/{queue}/redrive",
             handlers.redrive,
@@ -226,7 +245,12 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             body_is_optional=True,
             query=RedriveQuery,
             response_types=(Redriven,),
-            responses={409: "A redrive is already in progress", **_ROUTED_STATUSES},
+            responses={
+                404: "The queue has no dead letter with this `id`",
+                409: "A redrive is already in progress. With `id`, also if the message is in "
+                "flight, or if a node runs an older release",
+                **_ROUTED_STATUSES,
+            },
             description="The queue in the path is either the source queue or the dead-letter "
             "queue itself. The attempts of the moved messages start from zero.",
             path_params=_QUEUE_PARAMETER,

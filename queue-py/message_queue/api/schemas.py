@@ -19,6 +19,7 @@ from message_queue.core.operations import (
     MAX_BATCH,
     MAX_DELAY_MS,
     MAX_LIFETIME_MS,
+    MAX_REASON_CHARS,
     MAX_VISIBILITY_MS,
     MAX_WAIT_MS,
     Consume,
@@ -241,11 +242,14 @@ class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
             another consumer. Example: "1024.1"
         delay_ms: How long to wait before the message is delivered again. Example: 5000
+        reason: Why the attempt failed. If it was the last attempt, the first 200 characters become
+            the dead letter's `nack_reason`. Example: "unknown customer"
     """
 
     message_id: IdText
     receipt: ReceiptText | None = None
     delay_ms: Delay = 0
+    reason: str | None = None
 
 
 class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -340,27 +344,27 @@ class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RedriveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The optional body of a redrive request, an alternative to the `max` query parameter.
+    """The optional body of a redrive request, an alternative to the query parameters.
 
     Attributes:
         max: The maximum number of dead letters to move. By default, all current ones are moved.
             Example: 100
+        id: The only dead letter to move, by its ID in the dead-letter queue. Example:
+            "b-1a2b3c4d000400-1-1604"
     """
 
     max: Annotated[int, msgspec.Meta(ge=1, le=2**53)] | None = None
+    id: IdText | msgspec.UnsetType = UNSET
 
 
-class RedriveQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RedriveQuery(RedriveBody, frozen=True, forbid_unknown_fields=True):
     """Query parameters of `POST /queues/{queue}/redrive`.
 
     Attributes:
-        max: The maximum number of dead letters to move. By default, all current ones are moved.
-            Example: 100
         forward: Whether a node that is not the owner forwards the request. Otherwise it responds
             with 421.
     """
 
-    max: Annotated[int, msgspec.Meta(ge=1, le=2**53)] | None = None
     forward: bool = True
 
 
@@ -438,7 +442,6 @@ _json = msgspec.json.Encoder()
 _produce_decoder = msgspec.json.Decoder(ProduceBody)
 _publish_decoder = msgspec.json.Decoder(PublishBody)
 _ack_decoder = msgspec.json.Decoder(AckBody)
-_nack_decoder = msgspec.json.Decoder(NackBody)
 _extend_decoder = msgspec.json.Decoder(ExtendBody)
 _header_values_decoder = msgspec.json.Decoder(dict[str, HeaderValue])
 _TRACEPARENT = re.compile(
@@ -546,11 +549,14 @@ def parse_ack(body: bytes) -> tuple[AckBody, list[str]]:
     return fields, _validate_ack(fields)
 
 
-def parse_nack(body: bytes, queues: QueuePatterns) -> Nack:
-    """Convert the body of `POST /nack` into an operation, or raise `ApiError` (400 or 404)."""
-    fields = decode_json(body, _nack_decoder)
+def parse_nack(fields: NackBody, queues: QueuePatterns) -> Nack:
+    """Convert the fields of a nack into an operation, or raise `ApiError` (404)."""
     return Nack(
-        *require_message_id(fields.message_id), fields.receipt, fields.delay_ms, queues=queues
+        *require_message_id(fields.message_id),
+        fields.receipt,
+        fields.delay_ms,
+        queues=queues,
+        reason=(fields.reason or "")[:MAX_REASON_CHARS],
     )
 
 

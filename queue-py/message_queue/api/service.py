@@ -59,12 +59,18 @@ class Service(MonitoredNode, Protocol):
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
     async def redrive(
-        self, queue: str, limit: int | None, forward: bool = True, queues: QueuePatterns = None
+        self,
+        queue: str,
+        limit: int | None,
+        forward: bool = True,
+        queues: QueuePatterns = None,
+        message_id: str | None = None,
     ) -> Response:
         """Move a queue's dead letters back to it.
 
         If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
         `limit` of None moves all of them. Only the queues that match `queues` receive messages.
+        With `message_id`, only that dead letter is moved.
         """
 
     def local_settings(self, queue: str) -> Settings | None:

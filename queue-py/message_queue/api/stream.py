@@ -55,7 +55,7 @@ from message_queue.api.frames import (
     SubscribeItem,
     UnsubscribeItem,
 )
-from message_queue.api.schemas import check_name, new_messages, require_message_id
+from message_queue.api.schemas import check_name, new_messages, parse_nack, require_message_id
 from message_queue.api.service import Delivered, Service
 from message_queue.api.subscriber import Subscriber
 from message_queue.api.websocket import TEXT, WebSocket
@@ -363,10 +363,7 @@ class _Stream:
             publications = tuple(map(Publication, new_messages(item)[0]))
             self._begin(item.cid, Publish(self._check_name(item.topic, "topic"), publications))
         elif isinstance(item, NackItem):
-            parsed_id = require_message_id(item.message_id)
-            self._begin(
-                item.cid, Nack(*parsed_id, item.receipt, item.delay_ms, queues=self._patterns)
-            )
+            self._begin(item.cid, parse_nack(item, self._patterns))
         elif isinstance(item, ReleaseItem):
             parsed_id = require_message_id(item.message_id)
             self._begin(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import permutations
 from typing import Any
 
@@ -19,6 +20,7 @@ from message_queue.cli.program import (
     path_of,
     yes_option,
 )
+from message_queue.core.ids import parse_id
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.cli.commands import F, combine_options
 from message_queue.vendor.nodekit.client import admin_client
@@ -194,16 +196,41 @@ def peek(
     terminal.print_table(("id", "attempt", "enqueued_at", "body"), messages, always_json=as_json)
 
 
-@main.command(short_help="Remove all messages of a queue.")
+def _check_id(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    """Reject a malformed ID. In a URL, an ID such as "" or ".." could address the whole queue."""
+    if text is not None and parse_id(text) is None:
+        raise click.BadParameter(f"{text!r} is not a message ID. Use an ID that peek shows.")
+    return text
+
+
+@main.command(short_help="Remove all messages of a queue, or one.")
 @connection_options
 @commands.as_json
 @yes_option
+@click.option(
+    "--id",
+    "message_id",
+    callback=_check_id,
+    metavar="ID",
+    help="Remove only the message that peek shows with this ID, unless it is in flight.",
+)
 @click.argument("queue")
-def purge(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, queue: str) -> None:
+def purge(
+    url: tuple[str, ...],
+    token: Token | None,
+    as_json: bool,
+    yes: bool,
+    message_id: str | None,
+    queue: str,
+) -> None:
     """Remove all messages of QUEUE, including delayed and leased ones, and print their number."""
     call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
-    confirm(f"Remove all messages of {terminal.escape(queue)}?", yes)
-    response = call(url, token, "DELETE", path_of("queues", queue, "messages"), wait_s=PURGE_WAIT_S)
+    subject = "all messages" if message_id is None else f"message {message_id}"
+    confirm(f"Remove {subject} of {terminal.escape(queue)}?", yes)
+    path = path_of("queues", queue, "messages") + (
+        "" if message_id is None else path_of(message_id)
+    )
+    response = call(url, token, "DELETE", path, wait_s=PURGE_WAIT_S)
     terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
 
 
@@ -224,34 +251,65 @@ def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, 
     terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
 
 
+async def _find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:
+    """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
+    with suppress(admin_client.RejectedError):
+        return await admin_client.request(
+            url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
+        )
+
+
 @main.command(short_help="Move dead letters back to their queue.")
 @connection_options
 @commands.as_json
+@click.option(
+    "--id",
+    "message_id",
+    callback=_check_id,
+    metavar="ID",
+    help="Move only the dead letter that peek of the dead-letter queue shows with this ID.",
+)
+@click.option("--max", "limit", type=click.IntRange(1), help="Maximum number of messages to move.")
 @click.argument("queue")
-def redrive(url: tuple[str, ...], token: Token | None, as_json: bool, queue: str) -> None:
-    """Move the dead letters of QUEUE back to it, and print how many remain.
+def redrive(
+    url: tuple[str, ...],
+    token: Token | None,
+    as_json: bool,
+    message_id: str | None,
+    limit: int | None,
+    queue: str,
+) -> None:
+    """Move the dead letters of QUEUE back to it, and print how many were moved.
 
-    The command waits until the dead-letter queue is empty or has not shrunk for 5 seconds. Dead
-    letters from other queues stay where they are. The redrive continues in the cluster even if this
-    command exits.
+    Dead letters from other queues stay where they are, and count as remaining. If QUEUE is itself a
+    dead-letter queue, each message returns to its own source.
+
+    The command waits until the redrive has ended or has moved nothing for 5 seconds. The status
+    "redriving" means that the command has not seen the end. The redrive continues in the cluster
+    even if this command exits.
     """
-    response = call(url, token, "POST", path_of("queues", queue, "redrive"))
-    remaining, total = response["remaining"], response["remaining"] + response["messages"]
+    body = {"max": limit} if message_id is None else {"id": message_id}
+    row = call(url, token, "POST", path_of("queues", queue, "redrive"), body=body)
+    total = row["remaining"] + row["messages"]
+    if not total and not commands.run_or_exit(_find_queue(url, token, row["queue"])):
+        call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     last_progress_s = time.monotonic()
     with progress.bar("Redriving") as update_progress:
-        while (
-            response["status"] == "redriving"
-            and remaining
-            and time.monotonic() < last_progress_s + REDRIVE_STALL_S
-        ):
-            update_progress(total - remaining, total)
+        while row["status"] == "redriving" and time.monotonic() < last_progress_s + REDRIVE_STALL_S:
+            update_progress(row["messages"], min(total, limit or total))
             time.sleep(POLL_INTERVAL_S)
-            stats = call(url, token, "GET", path_of("queues", response["queue"]))
-            previous_remaining, remaining = (
-                remaining,
-                stats["ready"] + stats["in_flight"] + stats["delayed"],
-            )
-            if remaining < previous_remaining:
+            stats = call(url, token, "GET", path_of("queues", row["queue"]))
+            remaining = stats["ready"] + stats["in_flight"] + stats["delayed"]
+            # An owner reports no progress if it runs 0.6.0, or took over after the redrive's end.
+            update = stats.get("redrive") or {
+                "status": "redriving" if remaining else "redriven",
+                "messages": max(row["messages"], total - remaining),
+            }
+            if update["messages"] > row["messages"]:
                 last_progress_s = time.monotonic()
-    row = {"queue": response["queue"], "remaining": remaining}
-    terminal.print_table(tuple(row), [row], always_json=as_json)
+            row |= {**update, "remaining": remaining}
+    terminal.print_table(
+        ("queue", "remaining", "moved", "status"),
+        [row | {"moved": row["messages"]}],
+        always_json=as_json,
+    )

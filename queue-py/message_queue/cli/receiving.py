@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
@@ -229,8 +230,9 @@ def work(
     worker prints a warning and leaves MESSAGE_HEADERS empty.
 
     If COMMAND exits with 0, the message is acknowledged. Otherwise, it is retried. After the
-    queue's max_deliveries (5 by default), it moves to QUEUE.dead. If COMMAND cannot be started, the
-    message stays in the queue, and the exit code is 126 or 127.
+    queue's max_deliveries (5 by default), it moves to QUEUE.dead, with COMMAND's exit code as the
+    reason. If COMMAND cannot be started, the message stays in the queue, and the worker's exit code
+    is 126 or 127.
 
     The worker outlasts outages. If it cannot acknowledge a message, it prints a warning, and the
     message is delivered again.
@@ -260,6 +262,12 @@ def work(
             subprocesses.exit_with(subprocesses.run(serve))
         except ExceptionGroup as group:
             raise group.exceptions[0] from None
+
+
+def _describe_exit(code: int) -> str:
+    """Describe an exit code, with the signal that a shell reports in this way, if any."""
+    names = {subprocesses.EXIT_SIGNAL_BASE + number: number.name for number in signal.Signals}
+    return f"exit code {code} ({names[code]})" if code in names else f"exit code {code}"
 
 
 class _Worker:
@@ -338,4 +346,6 @@ class _Worker:
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )
-            await message.nack(backoff_ms(self._retry_s, message.attempt))
+            await message.nack(
+                backoff_ms(self._retry_s, message.attempt), reason=_describe_exit(exit_code)
+            )

@@ -42,6 +42,7 @@ class DeliveryFields(msgspec.Struct, frozen=True):
     reason: str | None = None
     suspect: bool = False
     topic: str | None = None
+    nack_reason: str | None = None
 
 
 delivered_decoder = msgspec.json.Decoder(DeliveryFields)
@@ -66,7 +67,7 @@ class DeliverySession(Protocol):
     def settle_in_background(self, op: str, delivery: Delivery, **fields: Any) -> None:
         """Settle a message without waiting for the response."""
 
-    def handle_cancellation(self, delivery: Delivery) -> None:
+    def handle_cancellation(self, delivery: Delivery, reason: str = "") -> None:
         """Give a message back to its queue after its processing was canceled."""
 
 

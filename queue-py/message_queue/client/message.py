@@ -12,6 +12,7 @@ import msgspec
 
 from message_queue.client import tracing
 from message_queue.client._interruptions import is_interruption
+from message_queue.client._reasons import describe_failure, reason_fields
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
@@ -27,6 +28,8 @@ class Message(AsyncOnly):
     Use it as an asynchronous context manager. The message is acked when the block completes. If the
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
+
+    The block's nack reports the exception's type, file and line as its reason, but never its text.
 
     OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
     span between receiving the message and entering the block, that span stays current instead.
@@ -147,6 +150,11 @@ class Message(AsyncOnly):
         return self._delivery.fields.enqueued_at
 
     @property
+    def nack_reason(self) -> str | None:
+        """Why the last attempt at a dead letter failed, or None if its consumer gave no reason."""
+        return self._delivery.fields.nack_reason
+
+    @property
     def dead_letter(self) -> dict[str, str | None]:
         """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
         fields = self._delivery.fields
@@ -161,13 +169,17 @@ class Message(AsyncOnly):
         """
         await self._delivery.settle("ack")
 
-    async def nack(self, delay_ms: int = 0, *, delay: Duration | None = None) -> None:
+    async def nack(
+        self, delay_ms: int = 0, *, delay: Duration | None = None, reason: str | None = None
+    ) -> None:
         """Return the message to the queue as a failed attempt.
 
         Args:
             delay_ms: The same as `delay`, in milliseconds.
             delay: How long to wait before the message is delivered again, in seconds or as a
                 `timedelta`. The `retry_delay` of `consume` does not apply to this method.
+            reason: Why the attempt failed. If it was the last attempt, the first 200 characters
+                become the dead letter's `nack_reason`, which every reader of that queue can see.
 
         Raises:
             LeaseLost: The lease was lost before the nack took effect.
@@ -175,7 +187,9 @@ class Message(AsyncOnly):
             Refused: The delay is too long. The message returns to the queue without a delay.
         """
         await self._delivery.settle(
-            "nack", delay_ms=merge_milliseconds("delay", delay, delay_ms, 0)
+            "nack",
+            delay_ms=merge_milliseconds("delay", delay, delay_ms, 0),
+            **reason_fields(reason),
         )
 
     async def extend(
@@ -229,12 +243,12 @@ class Message(AsyncOnly):
         if error is None:
             await self.ack()
         elif is_interruption(error):
-            self._delivery.session.handle_cancellation(self._delivery)
+            self._delivery.session.handle_cancellation(self._delivery, describe_failure(error))
         else:
             now_s = asyncio.get_running_loop().time()
             self._delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:
-                await self.nack(self._delivery.retry_delay_ms)
+                await self.nack(self._delivery.retry_delay_ms, reason=describe_failure(error))
             except QueueError as nack_error:
                 # Let the block's own exception propagate. The lease will expire anyway.
                 log.warning("cannot nack message %s: %s", self.id, nack_error)

@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any, Protocol
 
 from message_queue.client._producing import Producer
+from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import RetryMonitor
 from message_queue.client.connection import RoutedSubscription, StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
@@ -235,7 +236,7 @@ class Session:
             )
         self.mark_finished(delivery)
 
-    def handle_cancellation(self, delivery: Delivery) -> None:
+    def handle_cancellation(self, delivery: Delivery, reason: str = "") -> None:
         """Give a message back to its queue after its processing was canceled.
 
         The first cancellation does not count as an attempt, because the application is probably
@@ -247,7 +248,9 @@ class Session:
             self._interrupted.clear()
         self._interrupted.add(delivery.id)
         if canceled_before:
-            delivery.settle_in_background("nack", delay_ms=delivery.retry_delay_ms)
+            delivery.settle_in_background(
+                "nack", delay_ms=delivery.retry_delay_ms, **reason_fields(reason)
+            )
         else:
             delivery.settle_in_background("release")
 

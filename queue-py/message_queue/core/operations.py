@@ -28,6 +28,8 @@ MAX_RESPONSE_BYTES: Final = 4 << 20
 
 A consumer that requests more receives fewer messages, but always at least one.
 """
+MAX_REASON_CHARS: Final = 200
+"""The length to which the reason of a nack is truncated."""
 MAX_WAIT_MS: Final = 20_000
 MAX_VISIBILITY_MS: Final = 12 * 3600 * 1000
 MAX_DELAY_MS: Final = 90 * 24 * 3600 * 1000
@@ -153,6 +155,8 @@ class Nack(Struct, frozen=True, array_like=True, tag=4):
     The delivery then does not count as an attempt. This requires the receipt.
     """
     queues: QueuePatterns = None
+    reason: str = ""
+    """Why the attempt failed, or "" if the consumer gave no reason."""
 
 
 class Extend(Struct, frozen=True, array_like=True, tag=5):
@@ -214,6 +218,23 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
     """Whether to leave dead letters whose source queue was deleted, instead of re-creating it."""
     queues: QueuePatterns = None
     """The source queues that the caller may use. The dead letters of other queues stay."""
+
+
+class RedriveMessage(Redrive, frozen=True, array_like=True, tag=24):
+    """A redrive of one dead letter.
+
+    This is a separate operation, because release 0.6.0 would ignore an additional field of
+    `Redrive` and move all dead letters.
+    """
+
+    message_id: str = ""
+
+
+class PurgeMessage(Struct, frozen=True, array_like=True, tag=25):
+    """An operation that removes one message from a queue, unless the message is in flight."""
+
+    queue: Name
+    message_id: str
 
 
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
@@ -436,6 +457,8 @@ Operation = (
     | Configure
     | Purge
     | Redrive
+    | RedriveMessage
+    | PurgeMessage
     | ListQueues
     | ChangeRing
     | Revoke

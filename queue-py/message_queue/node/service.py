@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from functools import partial
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any
@@ -27,6 +28,7 @@ from message_queue.core.operations import (
     Peek,
     QueuePatterns,
     Redrive,
+    RedriveMessage,
     Response,
     ShowQueue,
 )
@@ -94,18 +96,34 @@ class NodeService:
         return await self.execute(Configure(queue, changes), forward)
 
     async def redrive(
-        self, queue: str, limit: int | None, forward: bool = True, queues: QueuePatterns = None
+        self,
+        queue: str,
+        limit: int | None,
+        forward: bool = True,
+        queues: QueuePatterns = None,
+        message_id: str | None = None,
     ) -> Response:
         """Move a queue's dead letters back to it.
 
         If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
         `limit` of None moves all of them. Only the queues that match `queues` receive messages.
+        With `message_id`, only that dead letter is moved.
         """
         stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status not in (200, 404):
             return stats_response
         settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
         target = settings["dead_letter"]
+        if message_id is not None:
+            # The message is either in the dead-letter queue of `queue`, or in `queue` itself.
+            redrive_from = partial(RedriveMessage, queues=queues, message_id=message_id)
+            if (
+                target is not None
+                and (response := await self.execute(redrive_from(target, queue), forward)).status
+                != 404
+            ):
+                return response
+            return await self.execute(redrive_from(queue), forward)
         to_sources = Redrive(queue, None, limit, queues=queues)
         if target is None:
             return await self.execute(to_sources, forward)

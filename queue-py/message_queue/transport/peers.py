@@ -30,7 +30,7 @@ from message_queue.vendor.nodekit.peers.handshake import LinkFailure
 
 LINK_PATH = "/peer/link"
 
-VERSIONS = (3, 3)
+VERSIONS = (3, 4)
 """The oldest and newest protocol versions that this release supports.
 
 Consecutive releases share at least one. Appending a field to a message needs no new version,
@@ -166,6 +166,11 @@ class PeerTransport(Generic[M]):
     def connected(self) -> frozenset[int]:
         """The positions whose outgoing link is up."""
         return frozenset(self._links.outgoing)
+
+    def is_older(self, position: int, version: int) -> bool:
+        """Return whether the link to a peer is up and uses a protocol older than `version`."""
+        link = self._links.outgoing.get(position)
+        return link is not None and link.version < version
 
     def describe_rejection(self) -> str | None:
         """Return the address and the reason of a peer that rejects this node, if there is one."""

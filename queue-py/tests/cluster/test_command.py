@@ -14,9 +14,10 @@ import pytest_asyncio
 from click.testing import CliRunner, Result
 
 from message_queue.cli.main import main
+from message_queue.vendor.nodekit.cli import progress
 from queue_support.http_calls import get, put
 from queue_support.nodes import DEADLINE_S, MAIN, queue_cluster
-from testkit.cluster import Cluster
+from testkit.cluster import Cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 DECLARATIONS = {
@@ -214,3 +215,67 @@ async def test_declarations_exist_when_ready_and_are_safe_to_apply_again(cluster
         {"queue": "declared.fifo", **fifo_settings}
     ]
     assert (await run(cluster, "receive", "declared", "--max=2", "--wait=1")).stdout == "2\n"
+
+
+async def fail_all(cluster: Cluster, queue: str, dead: str, count: int, code: int = 3) -> None:
+    """Send `count` messages, and let `work` turn them into dead letters."""
+    await rows(cluster, "create", queue, "--max-deliveries=1", f"--dead-letter={dead}")
+    await run(cluster, "send", queue, "--lines", text="".join(f"m{n}\n" for n in range(count)))
+    worker = await spawn(
+        cluster, "work", "--idle=0.1", queue, sys.executable, "-c", f"exit({code})"
+    )
+    await worker.communicate()
+
+    async def is_empty() -> bool:
+        return not await rows(cluster, "peek", queue, "--state=in_flight")
+
+    await until(is_empty, "the messages have moved")
+
+
+async def test_dead_letters_can_be_handled_one_by_one(cluster: Cluster) -> None:
+    await fail_all(cluster, "single", "single.dead", 4)
+    letters = await rows(cluster, "peek", "single.dead")
+    assert {letter["nack_reason"] for letter in letters} == {"exit code 3"}
+    for command in ("redrive", "purge"):
+        for invalid_id in ("", ".", ".."):
+            assert (await run(cluster, command, "single.dead", "--id", invalid_id)).exit_code == 2
+        result = await run(cluster, command, "single.dead", "--id", letters[0]["source_id"])
+        assert (result.exit_code, "Message not found" in result.output) == (1, True)
+    [purged] = await rows(cluster, "purge", "single.dead", "--id", letters[1]["id"])
+    [by_id] = await rows(cluster, "redrive", "single", "--id", letters[3]["id"])
+    [by_count] = await rows(cluster, "redrive", "single", "--max=1")
+    assert purged["messages"] == by_id["moved"] == by_count["moved"] == 1
+    assert await bodies(cluster, "single") == ["m3", "m0"]
+    assert await bodies(cluster, "single.dead") == ["m2"]
+
+
+async def test_redrive_fails_only_if_neither_queue_exists(cluster: Cluster) -> None:
+    result = await run(cluster, "redrive", "mistyped")
+    assert (result.exit_code, "No such queue" in result.output) == (1, True)
+    for created, name in (("healthy", "healthy"), ("forgotten.dead", "forgotten")):
+        await rows(cluster, "create", created)
+        assert (await rows(cluster, "redrive", name))[0]["moved"] == 0
+
+
+async def test_slow_redrive_ignores_the_letters_of_other_sources(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fail_all(cluster, "theirs", "shared", 1, code=143)
+    await fail_all(cluster, "ours", "shared", 2)
+    await rows(cluster, "configure", "ours", "--max-length=1")
+    loop, bar = asyncio.get_running_loop(), progress.bar
+
+    async def make_room() -> None:
+        async with cluster.client(0) as client:
+            await put(client, "/queues/ours", {"max_length": None})
+
+    def start_waiting(label: str) -> object:
+        asyncio.run_coroutine_threadsafe(make_room(), loop).result()
+        return bar(label)
+
+    monkeypatch.setattr(progress, "bar", start_waiting)
+    monkeypatch.setattr("message_queue.cli.queues.REDRIVE_STALL_S", DEADLINE_S)
+    [row] = await rows(cluster, "redrive", "ours")
+    assert (row["status"], row["moved"], row["remaining"]) == ("redriven", 2, 1)
+    [letter] = await rows(cluster, "peek", "shared")
+    assert letter["nack_reason"] == "exit code 143 (SIGTERM)"

@@ -169,9 +169,10 @@ class SoloNode:
     def report_damage(self, partition: int, lost: Spans) -> None:
         pytest.fail(f"partition {partition} lacks {lost}")
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
         self.tasks.add(task)
+        return task
 
     async def execute(self, operation: Operation) -> Response:
         rejection = self.reject(operation)

@@ -11,7 +11,7 @@ class DropReason(Enum):
     """The cause of a drop. Each value completes the sentence "messages were dropped because"."""
 
     EXPIRED = "their TTL or the queue's retention period ended"
-    PURGED = "the queue was purged or deleted"
+    PURGED = "they were purged, or the queue was deleted"
     COPY_EXPIRED = "their TTL or the queue's retention period ended before the queue had room"
     COPY_PURGED = "their queue was purged or deleted"
     UNSUBSCRIBED = "the subscription or the topic was removed"

@@ -134,7 +134,7 @@ class Leases:
         if entry is None or entry.state is not SETTLING:
             return
         queue = self._table.by_name[entry.queue]
-        entry.move = Move.NONE
+        entry.move, entry.nack_reason = Move.NONE, ""
         if entry.due_ms > now_ms and entry.attempt:
             self._resume_lease(queue, entry, entry.due_ms)
         else:
@@ -195,13 +195,16 @@ class Leases:
             self._dispatcher.make_ready(self._table.by_name[entry.queue], entry, now_ms)
         return DONE
 
-    def nack(self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
+    def nack(
+        self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int, reason: str = ""
+    ) -> Verdict:
         """Return a message to its queue, to be delivered again after `delay_ms`."""
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
             return entry
         queue = self._table.by_name[entry.queue]
         if entry.state is LEASED and queue.is_exhausted(entry):
+            entry.nack_reason = reason
             self._table.begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):
             entry.suspect = False  # A nack shows that the consumer did not crash.
@@ -400,11 +403,12 @@ class Leases:
         elif lease.delayed_until_ms > now_ms:
             self._delay_retry(queue, entry, lease.delayed_until_ms)
 
-    def exhaust(self, lsn: int, attempts: int) -> None:
+    def exhaust(self, lsn: int, attempts: int, reason: str = "") -> None:
         """Resume dead-lettering a message that the previous leader may already have copied."""
         entry = self._table.get_entry(lsn)
         if entry is None:
             return
+        entry.nack_reason = reason
         if entry.state is not SETTLING:
             entry.attempt = max(entry.attempt, attempts)
             self._table.delivered[lsn] = entry  # A later leader needs the attempt count too.

@@ -237,13 +237,13 @@ class PartitionMachine:
             self.queues.leases.restore(lease, now_ms)
         self.collect()
 
-    def exhaust(self, dead_letters: Iterable[tuple[int, int]]) -> None:
-        """Resume dead-lettering the (LSN, attempts) pairs that the previous leader was moving.
+    def exhaust(self, dead_letters: Iterable[tuple[int, int, str]]) -> None:
+        """Resume dead-lettering each (LSN, attempts, reason) that the previous leader was moving.
 
         The messages appear in `dead_letters` after the next `collect`.
         """
-        for lsn, attempts in dead_letters:
-            self.queues.leases.exhaust(lsn, attempts)
+        for lsn, attempts, reason in dead_letters:
+            self.queues.leases.exhaust(lsn, attempts, reason)
 
     # Operations
 
@@ -306,7 +306,7 @@ class PartitionMachine:
         if op.unseen and receipt is not None:
             verdict = self.queues.leases.release(lsn, receipt, now_ms)
         else:
-            verdict = self.queues.leases.nack(lsn, receipt, op.delay_ms, now_ms)
+            verdict = self.queues.leases.nack(lsn, receipt, op.delay_ms, now_ms, op.reason)
         self.collect()
         return LeaseVerdict(op, verdict)
 
@@ -364,6 +364,17 @@ class PartitionMachine:
         groups = self.dedupe_window.groups_of(op.queue, self.committed_lsn)
         progress = PurgeProgress(token, op, self.committed_lsn, groups)
         self._purge_slice(progress, now_ms)
+
+    def purge_message(self, token: int, entry: MessageEntry) -> None:
+        """Remove one message, which must not be in flight."""
+        self.queues.leases.settle(entry.lsn, None)
+        self._add(
+            RemovalBatch(
+                single_spans([entry.lsn]),
+                results=[(token, Purged(entry.queue, 1, False))],
+                purged_count=(entry.queue, 1),
+            )
+        )
 
     @property
     def is_purging(self) -> bool:

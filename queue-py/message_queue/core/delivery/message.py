@@ -236,6 +236,11 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """Whether the last allowed lease has expired, so that the next consume dead-letters it."""
     move: Move = Move.NONE
     """The progress of a move to another queue, or NONE if the message is not being moved."""
+    nack_reason: str = ""
+    """The reason of the nack that ended the last allowed attempt, or "".
+
+    Earlier reasons are not kept, because the last attempt can fail differently, as in a crash.
+    """
 
     @property
     def counted_attempts(self) -> int:

@@ -20,8 +20,11 @@ queue does not block the moves of other queues.
 A repeated move creates duplicates only if the partition had no leader for the five minutes of the
 dedupe window. A late ack cancels the move until step 2 begins, and is rejected from then on.
 
-A redrive covers the dead letters that are present when it starts. If it continues under the next
-leader, that leader counts `max` from zero again.
+A redrive covers the dead letters that are present when it starts. Its note records how many it has
+moved, so that the next leader continues the count.
+
+Like a lease, a nack is not durable. Its reason becomes durable with the note in step 1. If the
+leader changes before that, the dead letter has no reason.
 """
 
 from __future__ import annotations
@@ -30,9 +33,11 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from itertools import zip_longest
 from typing import Any, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from message_queue.api.responses import error_response, has_unknown_outcome
 from message_queue.api.service import produce_leading
@@ -45,8 +50,16 @@ from message_queue.core.delivery.message import (
     Verdict,
     dead_letter_queue,
 )
-from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_id
-from message_queue.core.operations import NewMessage, Operation, QueuePatterns, Redrive, Response
+from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_id, parse_id
+from message_queue.core.operations import (
+    NewMessage,
+    Operation,
+    PurgeMessage,
+    QueuePatterns,
+    Redrive,
+    RedriveMessage,
+    Response,
+)
 from message_queue.metrics import Metrics
 from message_queue.node.partition.body_reader import BodyReader
 from message_queue.vendor.nodekit.observability.request_log import log_limit
@@ -63,11 +76,24 @@ _MAX_BATCH_MESSAGES = 300
 Each batch needs two consecutive syncs, so small batches would be slow on a busy machine.
 """
 _MAX_BATCH_BYTES = 1 << 20
+_REASON_WEIGHT = 64
+"""The number of bytes that each byte of a nack's reason counts toward `_MAX_BATCH_BYTES`.
+
+This limits the reasons in a note to 16 KiB, because every election transfers the notes.
+"""
 _REDRIVE_RESPONSE_TIMEOUT_S = 1.2
 """A redrive that takes longer than this continues in the background after the response."""
 _MAX_SKIPPED = 10_000
 """A redrive stops after it has skipped this many messages that it is not meant to move."""
 _STORED_STATUSES = (200, 201)
+_NO_SUCH_LETTER = error_response(
+    404,
+    "Message not found",
+    detail="No dead letter of this queue has that ID. Peek at the dead-letter queue for the IDs",
+)
+_IN_FLIGHT = error_response(
+    409, "Message is in flight", detail="A consumer holds or has delayed it, or it is being moved"
+)
 
 
 class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -82,6 +108,8 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     """Set only by earlier releases, whose dead letters had no group of their own."""
     topic: str | None = None
     """The topic to which the original message was published, if any."""
+    nack_reason: str = ""
+    """The reason that the consumer gave for the failure of the last attempt, if any."""
 
 
 class _TopicProvenance(msgspec.Struct):
@@ -95,6 +123,8 @@ class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
     """
 
     letters: tuple[tuple[WireLsn, int], ...]
+    reasons: tuple[str, ...] = ()
+    """The `nack_reason` of each letter. Releases up to 0.6.0 store none."""
 
 
 class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
@@ -105,9 +135,13 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
     upto: WireLsn
     """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
     limit: int | None
-    """Maximum number of messages to move, or None for all. The count restarts after a failover."""
+    """Maximum number of messages to move, or None for all."""
     must_exist: bool = False
     queues: QueuePatterns = None
+    only: WireLsn | None = None
+    """LSN of the only message to move, if any. `upto` is then 0, so that 0.6.0 moves nothing."""
+    moved: int = 0
+    """The number of messages that had been moved when the note was stored."""
 
     def includes(self, source: str) -> bool:
         """Return whether the dead letters of the queue `source` are to be moved."""
@@ -153,7 +187,7 @@ class MovingNode(Protocol):
     def cluster_ms(self) -> int:
         """Return the current cluster time."""
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> object:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background."""
 
     async def execute(self, operation: Operation) -> Response:
@@ -173,6 +207,8 @@ class DeadLetterMover:
         """Messages waiting to be moved, by queue. Each queue has a task that drains its list."""
         self.redriving: set[str] = set()
         """Dead-letter queues with a redrive in progress."""
+        self._progress: dict[str, _RedriveProgress] = {}
+        """The progress of each dead-letter queue's latest redrive, even if it has finished."""
 
     # --- Moving to the dead-letter queue ----------------------------------------------------------
 
@@ -207,7 +243,7 @@ class DeadLetterMover:
         key = DEAD_LETTER_NOTE + queue
         retry_s, status = _RETRY_RANGE_S[0], 503
         letters = tuple((lsn_to_wire(entry.lsn), entry.attempt) for entry in batch)
-        note = _msgpack.encode(DeadLetterMove(letters))
+        note = _msgpack.encode(DeadLetterMove(letters, tuple(entry.nack_reason for entry in batch)))
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
         while not leader.ended and (remaining := [entry for entry in batch if _is_moving(entry)]):
@@ -288,6 +324,7 @@ class DeadLetterMover:
             entry.counted_attempts,
             entry.priority,
             topic=topic or None,
+            nack_reason=entry.nack_reason,
         )
         return NewMessage(
             body,
@@ -302,6 +339,46 @@ class DeadLetterMover:
     def _id_of(self, entry: MessageEntry) -> str:
         return message_id(self._leader.partition, self._leader.machine.tags.tagged(entry.lsn))
 
+    # --- Single messages --------------------------------------------------------------------------
+
+    def _find(self, op: RedriveMessage | PurgeMessage) -> MessageEntry | None:
+        """Return the message that an operation names, if it is in the operation's queue."""
+        machine, parsed = self._leader.machine, parse_id(op.message_id)
+        if parsed is None or parsed.partition != machine.partition:
+            return None
+        table, lsn = machine.queues.table, machine.tags.resolve(parsed.lsn)
+        return table.get_entry(lsn) if table.queue_of(lsn) == op.queue else None
+
+    def purge_message(self, token: int, op: PurgeMessage) -> Response | None:
+        """Start removing one message. Return a response only if the request is rejected."""
+        entry = self._find(op)
+        if entry is None:
+            return error_response(404, "Message not found", detail=f"{op.queue} has no such ID")
+        if entry.state in (State.LEASED, State.SETTLING):
+            return _IN_FLIGHT
+        self._leader.machine.purge_message(token, entry)
+        return None
+
+    async def _plan_redrive(self, op: Redrive) -> RedriveTask | Response:
+        """Return the task for a redrive, or an error if it names a message that it may not move."""
+        task = RedriveTask(
+            op.source,
+            lsn_to_wire(self._leader.machine.last_lsn),
+            op.limit,
+            op.must_exist,
+            op.queues,
+        )
+        if not isinstance(op, RedriveMessage):
+            return task
+        entry = self._find(op)
+        # Reading the body also loads the provenance.
+        if entry is not None and await self._leader.reader.bodies([entry]) is None:
+            return error_response(503, "Message unreadable here", 1, definite=True)
+        provenance = None if entry is None else _decode_provenance(entry)
+        if entry is None or provenance is None or not task.includes(provenance.source):
+            return _NO_SUCH_LETTER
+        return replace(task, upto=0, limit=1, only=lsn_to_wire(entry.lsn))
+
     # --- Redriving --------------------------------------------------------------------------------
 
     async def redrive(self, op: Redrive) -> Response:
@@ -311,30 +388,36 @@ class DeadLetterMover:
         continues in the background, even under the next leader.
         """
         leader = self._leader
+        task = await self._plan_redrive(op)
+        if isinstance(task, Response):
+            return task
         if op.queue in self.redriving:
             return error_response(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        upto = lsn_to_wire(leader.machine.last_lsn)
-        task = RedriveTask(op.source, upto, op.limit, op.must_exist, op.queues)
-        note_stored = await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
-        if not note_stored:
+        if not await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task)):
             self.redriving.discard(op.queue)
             return error_response(503, "No quorum", 1, definite=False)
-        finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         progress = _RedriveProgress()
-        self._node.spawn(self._redrive(op.queue, task, progress, finished))
-        await asyncio.wait({finished}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
-        status = "redriven" if finished.done() and not leader.ended else "redriving"
-        remaining = leader.machine.queues.table.length(op.queue)
+        running = self._node.spawn(self._redrive(op.queue, task, progress))
+        await asyncio.wait({running}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
+        status = "redriven" if running.done() and not leader.ended else "redriving"
+        if task.only is not None and status == "redriven" and not progress.moved:
+            return _IN_FLIGHT
         body = {
             "status": status,
             "queue": op.queue,
             "messages": progress.moved,
-            "remaining": remaining,
+            "remaining": leader.machine.queues.table.length(op.queue),
         }
         if progress.missing:
             body["missing"] = sorted(progress.missing)
         return Response(200, msgspec.json.encode(body))
+
+    def redrive_stats(self, queue: str) -> dict[str, object]:
+        """Return the field `redrive` of a dead-letter queue's statistics, if there was one."""
+        progress = self._progress.get(queue)
+        status = "redriving" if queue in self.redriving else "redriven"
+        return {"redrive": {"status": status, "messages": progress.moved}} if progress else {}
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
         """Resume the moves that the previous leader recorded in `notes` but did not finish."""
@@ -342,13 +425,16 @@ class DeadLetterMover:
         for key, value in notes.items():
             try:
                 if key.startswith(DEAD_LETTER_NOTE) and value:
-                    letters = _move_decoder.decode(value).letters
-                    machine.exhaust((lsn_from_wire(lsn), attempts) for lsn, attempts in letters)
+                    move = _move_decoder.decode(value)
+                    machine.exhaust(
+                        (lsn_from_wire(lsn), attempts, reason or "")
+                        for (lsn, attempts), reason in zip_longest(move.letters, move.reasons)
+                    )
                 elif key.startswith(REDRIVE_NOTE) and value:
                     queue = key.removeprefix(REDRIVE_NOTE)
                     task = _redrive_decoder.decode(value)
                     self.redriving.add(queue)
-                    self._node.spawn(self._redrive(queue, task, _RedriveProgress(), None))
+                    self._node.spawn(self._redrive(queue, task, _RedriveProgress(task.moved)))
             except msgspec.MsgspecError as error:
                 log.error(
                     "partition %d: cannot decode the note %s: %s",
@@ -357,17 +443,22 @@ class DeadLetterMover:
                     error,
                 )
 
-    async def _redrive(
-        self,
-        queue: str,
-        task: RedriveTask,
-        progress: _RedriveProgress,
-        finished: asyncio.Future[None] | None,
-    ) -> None:
+    async def _redrive(self, queue: str, task: RedriveTask, progress: _RedriveProgress) -> None:
         leader = self._leader
+        # Forget the redrives of deleted queues.
+        self._progress = {
+            name: item
+            for name, item in self._progress.items()
+            if leader.machine.queues.table.exists(name)
+        }
+        self._progress[queue] = progress
         skipped: set[int] = set()
         while not leader.ended and (task.limit is None or progress.moved < task.limit):
             made_progress = await self._redrive_batch(queue, task, progress, skipped)
+            if progress.moved > task.moved and not leader.ended:
+                task = replace(task, moved=progress.moved)
+                leader.machine.store_note(0, REDRIVE_NOTE + queue, _msgpack.encode(task))
+                leader.process_output()
             if made_progress is None:
                 break
             if made_progress:
@@ -378,8 +469,6 @@ class DeadLetterMover:
         if not leader.ended:
             await leader.store_note(REDRIVE_NOTE + queue, b"")  # An empty value deletes the note.
             self.redriving.discard(queue)
-        if finished is not None and not finished.done():
-            finished.set_result(None)
 
     async def _redrive_batch(
         self, queue: str, task: RedriveTask, progress: _RedriveProgress, skipped: set[int]
@@ -397,9 +486,13 @@ class DeadLetterMover:
             if task.limit is None
             else min(_MAX_BATCH_MESSAGES, task.limit - progress.moved)
         )
-        ready = table.browse(queue, len(skipped) + limit)
-        ready += table.browse_behind(queue, ready, len(skipped) + limit)
-        upto = lsn_from_wire(task.upto)
+        upto = lsn_from_wire(task.upto if task.only is None else task.only)
+        if task.only is None:
+            ready = table.browse(queue, len(skipped) + limit)
+            ready += table.browse_behind(queue, ready, len(skipped) + limit)
+        else:
+            letter = table.get_entry(upto)
+            ready = [letter] if letter and letter.state in (State.READY, State.BEHIND) else []
         candidates = [entry for entry in ready if entry.lsn not in skipped and entry.lsn <= upto]
         skipped.update(entry.lsn for entry in ready if entry.lsn > upto)
         batch = _select_batch(candidates[:limit], queue)
@@ -482,16 +575,15 @@ class DeadLetterMover:
         return stored > 0 or source in progress.missing
 
 
-class _RedriveProgress:
+class _RedriveProgress(msgspec.Struct):
     """The number of messages that a redrive has moved, and its backoff state."""
 
-    def __init__(self) -> None:
-        self.moved = 0
-        self.missing: set[str] = set()
-        """The source queues that were deleted. Their dead letters stay where they are."""
-        self.rejection_status = 0
-        """HTTP status of the last rejection, or 0 after a success."""
-        self.pause_s = _RETRY_RANGE_S[0]
+    moved: int = 0
+    missing: set[str] = set()
+    """The source queues that were deleted. Their dead letters stay where they are."""
+    rejection_status: int = 0
+    """HTTP status of the last rejection, or 0 after a success."""
+    pause_s: float = _RETRY_RANGE_S[0]
 
 
 def next_pause_s(pause_s: float, status: int) -> float:
@@ -512,7 +604,7 @@ def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEn
     batch: list[MessageEntry] = []
     size = 0
     for entry in entries:
-        size += entry.body_bytes
+        size += entry.body_bytes + _REASON_WEIGHT * len(entry.nack_reason.encode())
         if batch and (
             len(batch) >= _MAX_BATCH_MESSAGES or size > _MAX_BATCH_BYTES or entry.queue != queue
         ):

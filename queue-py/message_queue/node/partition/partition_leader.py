@@ -68,6 +68,7 @@ from message_queue.core.operations import (
     Produce,
     Publish,
     Purge,
+    PurgeMessage,
     Redrive,
     Response,
     ResponseCallback,
@@ -298,6 +299,7 @@ class PartitionLeader:
         | Revoke
         | Configure
         | Purge
+        | PurgeMessage
         | ConfigureTopic
         | DeleteTopic
         | Subscribe
@@ -318,6 +320,8 @@ class PartitionLeader:
                 if op.delete:
                     self.inbox.on_delete(op.queue)
                 self.machine.purge(token, op, node.cluster_ms())
+            case PurgeMessage():
+                return self.mover.purge_message(token, op)
             case ConfigureTopic():
                 topics.configure(token, op)
             case DeleteTopic():
@@ -719,7 +723,7 @@ class PartitionLeader:
         if not self.machine.queues.table.exists(queue):
             settings = self.machine.queues.table.settings(queue)
             return error_response(404, "No such queue", queue=queue, settings=settings)
-        stats = self.queue_stats(queue)
+        stats = self.queue_stats(queue) | self.mover.redrive_stats(queue)
         if op.with_configured:
             stats["configured"] = self.machine.queues.table.by_name[queue].configured
         return Response(200, msgspec.json.encode(stats))

@@ -64,6 +64,7 @@ from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.routing.forwarding import NO_RESPONSE, ForwardSender
 from message_queue.node.routing.peer_table import PeerTable
+from message_queue.transport.peers import PeerTransport
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 
@@ -104,6 +105,7 @@ class RoutingNode(Protocol):
     position: int
     incarnation: int
     peers: PeerTable
+    links: PeerTransport[Any]
     metrics: Metrics
 
     def leader(self, partition: int) -> int | None:
@@ -199,7 +201,11 @@ class Router:
         self._loop = asyncio.get_running_loop()
         self._extra_timeout_s = CLASSROOM_EXTRA_TIMEOUT_S if slow_motion else 0.0
         self.forwards = ForwardSender(
-            node.send, self._revoke_soon, f"{node.position}/{node.incarnation}"
+            node.send,
+            # The node receives its links after it has created the router.
+            lambda position, version: node.links.is_older(position, version),
+            self._revoke_soon,
+            f"{node.position}/{node.incarnation}",
         )
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
         """For each (partition, ordered), a heap of the operations that wait for a leader."""

@@ -64,6 +64,9 @@ class SimTransport:
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)
 
+    def is_older(self, _position: int, _version: int) -> bool:
+        return False
+
     def describe_rejection(self) -> None:
         """Return None, because these links have no handshake."""
 
