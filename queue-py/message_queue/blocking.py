@@ -278,7 +278,7 @@ class Message(Wrapped[client.Message]):
 
     @property
     def nack_reason(self) -> str | None:
-        """Why the last attempt at a dead letter failed, or None if its consumer gave no reason."""
+        """The last reason with which a dead letter was nacked, or None if there was none."""
         return self._inner.nack_reason
 
     @property

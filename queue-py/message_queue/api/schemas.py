@@ -32,6 +32,7 @@ from message_queue.core.operations import (
     Publish,
     QueuePatterns,
     Response,
+    Ticket,
 )
 from message_queue.vendor.nodekit.formats import encoding
 from message_queue.vendor.nodekit.http import json_body, request
@@ -242,7 +243,7 @@ class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
             another consumer. Example: "1024.1"
         delay_ms: How long to wait before the message is delivered again. Example: 5000
-        reason: Why the attempt failed. If it was the last attempt, the first 200 characters become
+        reason: Why the attempt failed. The first 200 characters of the last reason become
             the dead letter's `nack_reason`. Example: "unknown customer"
     """
 
@@ -531,7 +532,7 @@ def _with_trace_context(message: NewMessage, trace: dict[str, str]) -> NewMessag
     return replace(message, headers=_json.encode(trace | headers))
 
 
-def parse_consume(query: ConsumeQuery | NextBody) -> Consume:
+def parse_consume(query: ConsumeQuery | NextBody, consumer: str) -> Consume:
     """Convert a consume query or an ack's `next` into an operation, or raise `ApiError` (400)."""
     return Consume(
         check_name(query.queue, "queue"),
@@ -539,6 +540,7 @@ def parse_consume(query: ConsumeQuery | NextBody) -> Consume:
         query.max is not None,
         query.wait_ms,
         query.visibility_ms,
+        ticket=Ticket(name=consumer),
         whole_groups=query.whole_groups,
     )
 

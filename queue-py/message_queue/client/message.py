@@ -151,7 +151,7 @@ class Message(AsyncOnly):
 
     @property
     def nack_reason(self) -> str | None:
-        """Why the last attempt at a dead letter failed, or None if its consumer gave no reason."""
+        """The last reason with which a dead letter was nacked, or None if there was none."""
         return self._delivery.fields.nack_reason
 
     @property
@@ -178,7 +178,7 @@ class Message(AsyncOnly):
             delay_ms: The same as `delay`, in milliseconds.
             delay: How long to wait before the message is delivered again, in seconds or as a
                 `timedelta`. The `retry_delay` of `consume` does not apply to this method.
-            reason: Why the attempt failed. If it was the last attempt, the first 200 characters
+            reason: Why the attempt failed. The first 200 characters of the last reason
                 become the dead letter's `nack_reason`, which every reader of that queue can see.
 
         Raises:

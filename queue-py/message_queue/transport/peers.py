@@ -143,6 +143,7 @@ class PeerTransport(Generic[M]):
             access_digests=lambda: access_digests(tokens),
             lifecycle=lifecycle,
         )
+        self.announce_stop = self._links.announce_stop
         self.peer_warnings = self._links.peer_warnings
 
     # Sending
@@ -171,6 +172,11 @@ class PeerTransport(Generic[M]):
         """Return whether the link to a peer is up and uses a protocol older than `version`."""
         link = self._links.outgoing.get(position)
         return link is not None and link.version < version
+
+    @property
+    def expected_to_respond(self) -> set[int]:
+        """The connected positions, except for a peer that is shutting down."""
+        return {each for each in self.connected if not self._links.restart.expects_absence(each)}
 
     def describe_rejection(self) -> str | None:
         """Return the address and the reason of a peer that rejects this node, if there is one."""

@@ -47,7 +47,7 @@ async def restart(cluster: ScriptedCluster) -> None:
     await cluster.start_all()
 
 
-def test_reason_describes_only_the_last_attempt(tmp_path: Path) -> None:
+def test_dead_letter_has_the_last_reason(tmp_path: Path) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         await cluster.configure("jobs", max_deliveries=2)
         await cluster.produce("jobs", 1)
@@ -59,7 +59,8 @@ def test_reason_describes_only_the_last_attempt(tmp_path: Path) -> None:
         await nack_all(cluster, "jobs", "before the crash")
         [message] = await cluster.consume("jobs", visibility_ms=100)
         [letter] = await cluster.consume("jobs.dead", wait_ms=2000)
-        assert "nack_reason" not in message | letter
+        assert "nack_reason" not in message
+        assert letter["nack_reason"] == "before the crash"
 
     run_script(tmp_path, script)
 

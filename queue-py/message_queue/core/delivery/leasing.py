@@ -85,7 +85,9 @@ class Leases:
             entries.append(entry)
         for entry in entries:
             if entry.state is LEASED:  # An ID may be listed twice.
-                self._table.transition(self._table.by_name[entry.queue], entry, SETTLING)
+                queue = self._table.by_name[entry.queue]
+                queue.activity.acked += 1
+                self._table.transition(queue, entry, SETTLING)
         return True
 
     def settle_span(
@@ -102,6 +104,9 @@ class Leases:
                 verdict = self.settle(lsn, receipt, require_lease)
             else:
                 verdict = self._settle_batch(batch, lsn, end, receipt)
+            if verdict is DONE:
+                queue_name = (batch or self._table.entries[lsn]).queue
+                self._table.by_name[queue_name].activity.acked += end + 1 - lsn
             verdicts.append((lsn, end, verdict))
             lsn = end + 1
         return verdicts
@@ -134,7 +139,7 @@ class Leases:
         if entry is None or entry.state is not SETTLING:
             return
         queue = self._table.by_name[entry.queue]
-        entry.move, entry.nack_reason = Move.NONE, ""
+        entry.move = Move.NONE
         if entry.due_ms > now_ms and entry.attempt:
             self._resume_lease(queue, entry, entry.due_ms)
         else:
@@ -203,8 +208,11 @@ class Leases:
         if type(entry) is not MessageEntry:
             return entry
         queue = self._table.by_name[entry.queue]
+        entry.nack_reason = reason or entry.nack_reason
+        if entry.state is LEASED:
+            queue.activity.failed += 1
+            queue.activity.nacked_ms = now_ms
         if entry.state is LEASED and queue.is_exhausted(entry):
-            entry.nack_reason = reason
             self._table.begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):
             entry.suspect = False  # A nack shows that the consumer did not crash.

@@ -237,10 +237,7 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     move: Move = Move.NONE
     """The progress of a move to another queue, or NONE if the message is not being moved."""
     nack_reason: str = ""
-    """The reason of the nack that ended the last allowed attempt, or "".
-
-    Earlier reasons are not kept, because the last attempt can fail differently, as in a crash.
-    """
+    """The last reason that a nack has given in this epoch, or ""."""
 
     @property
     def counted_attempts(self) -> int:
@@ -329,7 +326,6 @@ class Counts(msgspec.Struct, frozen=True):
     bytes: int
     oldest_ms: int | None
     waiters: int
-    arrived: int = 0
 
 
 # Stored metadata

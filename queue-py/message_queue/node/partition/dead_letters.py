@@ -109,7 +109,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     topic: str | None = None
     """The topic to which the original message was published, if any."""
     nack_reason: str = ""
-    """The reason that the consumer gave for the failure of the last attempt, if any."""
+    """The last reason that a nack gave, if any."""
 
 
 class _TopicProvenance(msgspec.Struct):
