@@ -143,3 +143,22 @@ async def test_backup_keeps_a_truncated_reason(cluster: Cluster, tmp_path: Path)
             await run_python("-m", "message_queue", command, "backup", cwd=tmp_path, env=env)
         [letter] = await wait_for(restored, f"{queue}.dead", 1)
         assert letter["nack_reason"] == "é" * 200
+
+
+@pytest.mark.parametrize("owner", [OLD, NEW])
+async def test_every_node_lists_and_explains_queues(cluster: Cluster, owner: int) -> None:
+    queue = await create_queue(cluster, owner)
+    await send(cluster, NEW, "/produce", {"queue": queue, "messages": [{"body": 1}] * 12})
+    await send(cluster, OTHER_NEW, f"/consume?queue={queue}", headers={"X-Consumer": "worker-1"})
+    for node, query in ((OLD, ""), (NEW, "?explain=true")):
+        overview = await send(cluster, node, f"/overview{query}")
+        assert overview["missing"] == {}
+        assert queue in [row["queue"] for row in overview["queues"]]
+    for version in (None, "0.6.0"):
+        options = {"cwd": cluster.root, "env": client_environment("queue", cluster, version)}
+        listing = await run_python("-m", "message_queue", "queues", **options)
+        assert [queue, "11", "1"] in [line.split()[:3] for line in listing.splitlines()]
+        held = await run_python(
+            "-m", "message_queue", "peek", queue, "--state=in_flight", **options
+        )
+        assert ("worker-1" in held) == (owner == NEW and version is None)

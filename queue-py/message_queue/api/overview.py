@@ -97,7 +97,7 @@ class Overview(Struct, forbid_unknown_fields=True):
         missing: The reason for each node that did not respond, by its ID. Example: {"nodeB": "no
             answer in time"}
         cpu_ms: The most CPU time that any one node spent on the request. Example: 0.4
-        stalled: Up to three queues with the highest `stalled_ms`, whatever the search.
+        stalled: Up to three queues with a high `stalled_ms`, whatever the search.
     """
 
     queues: list[QueueSummary]
@@ -118,6 +118,7 @@ def depth(queue: QueueSummary) -> int:
     return queue.ready + queue.in_flight + queue.delayed
 
 
+_IDLE_RATES = [0.0, 0.0, 0.0]
 _get_counters = itemgetter("arrived", "acked", "failed")
 _get_diagnosis = itemgetter("consumers", "stalled_ms", "cause")
 _SORT_KEYS: Mapping[str, Callable[[QueueSummary], Any]] = {
@@ -131,19 +132,20 @@ _SORT_KEYS: Mapping[str, Callable[[QueueSummary], Any]] = {
 class OverviewHandler:
     """The handler of `GET /overview`.
 
-    `local_stats` yields the statistics of the queues that this node leads, in the format of
-    `GET /queues`.
+    `local_stats` and `explain` are `Service.local_queue_stats` and `Service.explain_queues`.
     """
 
     def __init__(
         self,
         name: str,
         local_stats: Callable[[], Iterable[dict[str, Any]]],
+        explain: Callable[[Iterable[str]], Mapping[str, dict[str, Any]]],
         peers: PeerProxy,
         access: Access,
     ) -> None:
         self._name = name
         self._local_stats = local_stats
+        self._explain = explain
         self._peers = peers
         self._access = access
         self._counters: dict[str, tuple[int, ...]] = {}
@@ -214,23 +216,26 @@ class OverviewHandler:
         cpu_start_s = thread_time()
         while chunk := list(islice(stats_iterator, CHUNK_SIZE)):
             counters.update((stats["queue"], _get_counters(stats)) for stats in chunk)
-            summaries = [
-                self._summarize(stats, query.explain)
+            matches = [
+                self._summarize(stats)
                 for stats in chunk
-                if scope.covers(stats["queue"])
+                if search in stats["queue"].casefold() and scope.covers(stats["queue"])
             ]
-            overview.add_stalled(summaries)
-            matches = [summary for summary in summaries if search in summary.queue.casefold()]
             overview.matching += len(matches)
             overview.messages += sum(map(depth, matches))
             overview.queues = nsmallest(query.most, overview.queues + matches, key=sort_key)
             overview.cpu_ms += (thread_time() - cpu_start_s) * 1000
             await asyncio.sleep(0)
             cpu_start_s = thread_time()
+        if query.explain:
+            full_stats = self._explain(queue.queue for queue in overview.queues)
+            rows = {name: self._summarize(stats) for name, stats in full_stats.items()}
+            overview.queues = [rows.get(queue.queue, queue) for queue in overview.queues]
+            overview.add_stalled(row for name, row in rows.items() if scope.covers(name))
         self._update_rates(counters)
         return overview
 
-    def _summarize(self, stats: dict[str, Any], explain: bool) -> QueueSummary:
+    def _summarize(self, stats: dict[str, Any]) -> QueueSummary:
         name = stats["queue"]
         stored, acked, failed = self._rates.get(name) or (None, None, None)
         return QueueSummary(
@@ -241,7 +246,7 @@ class OverviewHandler:
             stats["oldest_age_ms"],
             stored,
             self._name,
-            *((acked, failed, *_get_diagnosis(stats)) if explain else ()),
+            *((acked, failed, *_get_diagnosis(stats)) if "cause" in stats else ()),
         )
 
     def _update_rates(self, counters: dict[str, tuple[int, ...]]) -> None:
@@ -252,6 +257,8 @@ class OverviewHandler:
             return
         self._rates = {
             name: [max(0, new - old) / elapsed_s for new, old in zip(counts, previous, strict=True)]
+            if counts != previous
+            else _IDLE_RATES
             for name, counts in counters.items()
             if (previous := self._counters.get(name))
         }

@@ -64,7 +64,9 @@ def build_api(
     if peers is not None:
         url = f"{config.scheme}://{config.public_addr}"
         queue_routes += (
-            OverviewHandler(config.node_id, service.local_queue_stats, peers, access).route(),
+            OverviewHandler(
+                config.node_id, service.local_queue_stats, service.explain_queues, peers, access
+            ).route(),
             peers.route(config.node_id, url, service.status),
         )
     dashboard_files = StaticFiles("message_queue.dashboard")

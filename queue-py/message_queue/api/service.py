@@ -8,7 +8,7 @@ Each queue belongs to a partition. One node, the partition's *leader*, runs all 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from message_queue.api.responses import definite_failure
@@ -92,7 +92,13 @@ class Service(MonitoredNode, Protocol):
         """Return the address of each partition's leader, indexed by partition."""
 
     def local_queue_stats(self) -> Iterator[dict[str, Any]]:
-        """Yield the statistics of each queue that this node leads."""
+        """Yield the statistics of each queue that this node leads, without their explanation."""
+
+    def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the full statistics of the named queues, and of those likely to have stalled.
+
+        The result has only queues that this node leads.
+        """
 
     async def change_ring(self, join: bool, addr: str) -> Response:
         """Add the node at `addr` to the ring if `join` is true, or else remove it."""

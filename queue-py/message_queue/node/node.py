@@ -320,9 +320,9 @@ class QueueNode:
         return None
 
     def local_queue_stats(self) -> Iterator[dict[str, Any]]:
-        """Yield the statistics of each queue that this node leads."""
+        """Yield the counts of each queue that this node leads."""
         for leader in list(self.leaders.values()):
-            yield from map(leader.queue_stats, leader.queue_names())
+            yield from map(leader.inspector.counts, leader.queue_names())
 
     def find_relay(self, partition: int) -> int | None:
         """Return a peer that can reach the partition's leader, if there is one."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Iterable
 from functools import partial
 from heapq import nlargest, nsmallest
 from operator import attrgetter
@@ -277,17 +278,26 @@ class NodeService:
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format, with series for some of the queues."""
-        leaders, queues_led = self._node.leaders, self._queues_led()
+        queues_led = self._queues_led()
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
-        waiting = [
-            queue for queue in queues_led if queue.ready_count and not queue.has_dead_letters
-        ]
-        stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
-        names = dict.fromkeys(queue.name for queue in deepest + stalled)
-        stats = [leaders[partition_of(name)].queue_stats(name) for name in names]
+        stats = list(self.explain_queues(queue.name for queue in deepest).values())
         return self._current_metrics().as_prometheus(
             stats, len(queues_led), self._pending_by_topic()
         )
+
+    def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the full statistics of the named queues, and of those likely to have stalled."""
+        waiting = [
+            queue
+            for queue in self._queues_led()
+            if queue.ready_count and not queue.has_dead_letters
+        ]
+        stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
+        return {
+            name: leader.queue_stats(name)
+            for name in dict.fromkeys([*names, *(queue.name for queue in stalled)])
+            if (leader := self._node.leaders.get(partition_of(name)))
+        }
 
     def _queues_led(self) -> list[QueueState]:
         return [

@@ -279,3 +279,17 @@ async def test_slow_redrive_ignores_the_letters_of_other_sources(
     assert (row["status"], row["moved"], row["remaining"]) == ("redriven", 2, 1)
     [letter] = await rows(cluster, "peek", "shared")
     assert letter["nack_reason"] == "exit code 143 (SIGTERM)"
+
+
+async def test_inspection_shows_the_cause_and_prints_reasons_as_text(cluster: Cluster) -> None:
+    await run(cluster, "create", "stuck", "--max-deliveries=1")
+    await run(cluster, "send", "stuck", "--lines", text="job\n" * 12)
+    assert "No consumer is receiving" in (await run(cluster, "queues", "stuck")).stdout
+    assert "Showing 10 of 12 messages" in (await run(cluster, "peek", "stuck")).stderr
+    async with cluster.client(0) as client:
+        message = (await client.get("/consume?queue=stuck")).json
+        await client.post("/nack", {"message_id": message["id"], "reason": "bad\n\x1b[2Jinput"})
+        await client.get("/consume?queue=stuck.dead&wait_ms=20000")
+    _, row = (await run(cluster, "peek", "stuck.dead", "--state=in_flight")).stdout.splitlines()
+    assert row.isprintable()
+    assert "[2Jinput" in row

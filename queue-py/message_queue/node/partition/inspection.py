@@ -46,17 +46,10 @@ class Inspector:
         self._unclassified: dict[str, QueueState] = {}
         """The queues that wait for `_classify`, which runs while there are any."""
 
-    def queue_stats(self, name: str) -> dict[str, object]:
-        """Return a queue's statistics in the format of `GET /queues`."""
-        counts, now_ms = self._table.counts(name), self._clock()
-        queue = self._table.by_name.get(name) or QueueState(name)  # It may vanish during a listing.
-        diagnosis = Diagnosis(self._table, queue, self._since_ms, now_ms)
-        if queue.has_dead_letters is None and diagnosis.stalled_ms >= QUIET_MS:
-            if not self._unclassified:
-                self._spawn(self._classify())
-            self._unclassified[name] = queue
-        is_parked = queue.has_dead_letters and not diagnosis.consumers
-        age_ms = max(0, now_ms - counts.oldest_ms) if counts.oldest_ms is not None else None
+    def counts(self, name: str) -> dict[str, object]:
+        """Return the statistics of a queue that are cheap enough to compute for all queues."""
+        counts, queue = self._table.counts(name), self._get_queue(name)
+        age_ms = max(0, self._clock() - counts.oldest_ms) if counts.oldest_ms is not None else None
         return {
             "queue": name,
             "ready": counts.ready,
@@ -68,13 +61,29 @@ class Inspector:
             "arrived": queue.activity.arrived,
             "acked": queue.activity.acked,
             "failed": queue.activity.failed,
+            "partition": self._machine.partition,
+            "settings": queue.settings,
+        }
+
+    def explain(self, name: str) -> dict[str, object]:
+        """Return the rest of a queue's statistics, which explain its backlog."""
+        queue = self._get_queue(name)
+        diagnosis = Diagnosis(self._table, queue, self._since_ms, self._clock())
+        if queue.has_dead_letters is None and diagnosis.stalled_ms >= QUIET_MS:
+            if not self._unclassified:
+                self._spawn(self._classify())
+            self._unclassified[name] = queue
+        is_parked = queue.has_dead_letters and not diagnosis.consumers
+        return {
             "consumers": diagnosis.consumers,
             "due_age_ms": diagnosis.due_age_ms,
             "stalled_ms": 0 if is_parked else diagnosis.stalled_ms,
             "cause": None if is_parked else diagnosis.cause(),
-            "partition": self._machine.partition,
-            "settings": queue.settings,
         }
+
+    def _get_queue(self, name: str) -> QueueState:
+        """Return a queue, or an empty one if it was deleted during a listing."""
+        return self._table.by_name.get(name) or QueueState(name)
 
     async def _classify(self) -> None:
         """Find out which stalled queues hold dead letters, which normally have no consumer.

@@ -204,7 +204,7 @@ class PartitionLeader:
         self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
         self._read_ahead = ReadAhead(self.reader, node.memory, node.spawn)
-        self._inspector = Inspector(self.reader, node.cluster_ms, node.spawn)
+        self.inspector = Inspector(self.reader, node.cluster_ms, node.spawn)
         self._loop = asyncio.get_running_loop()
         self._token = 0
         self._due_ms: int | None = None
@@ -375,7 +375,7 @@ class PartitionLeader:
         if isinstance(op, Export):
             return await export_page(self, op)
         if isinstance(op, Peek):
-            return await self._inspector.peek(op) or _UNREADABLE
+            return await self.inspector.peek(op) or _UNREADABLE
         return await self.mover.redrive(op)
 
     def _wait_for_commit(
@@ -732,4 +732,4 @@ class PartitionLeader:
 
     def queue_stats(self, queue: str) -> dict[str, object]:
         """Return a queue's statistics in the format of `GET /queues`."""
-        return self._inspector.queue_stats(queue)
+        return self.inspector.counts(queue) | self.inspector.explain(queue)

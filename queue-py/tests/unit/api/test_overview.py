@@ -56,7 +56,7 @@ async def get_overview(local_stats: list[dict[str, Any]], peers: FakePeers, quer
         "",
         lambda status, headers, content_type, body: bodies.append(body),
     )
-    await OverviewHandler("a", lambda: local_stats, peers, Access()).answer(request)
+    await OverviewHandler("a", lambda: local_stats, lambda _: {}, peers, Access()).answer(request)
     return msgspec.json.decode(bodies[0], type=Overview)
 
 
