@@ -8,7 +8,7 @@ Each queue belongs to a partition. One node, the partition's *leader*, runs all 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from message_queue.api.responses import definite_failure
@@ -59,12 +59,18 @@ class Service(MonitoredNode, Protocol):
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
     async def redrive(
-        self, queue: str, limit: int | None, forward: bool = True, queues: QueuePatterns = None
+        self,
+        queue: str,
+        limit: int | None,
+        forward: bool = True,
+        queues: QueuePatterns = None,
+        message_id: str | None = None,
     ) -> Response:
         """Move a queue's dead letters back to it.
 
         If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
         `limit` of None moves all of them. Only the queues that match `queues` receive messages.
+        With `message_id`, only that dead letter is moved.
         """
 
     def local_settings(self, queue: str) -> Settings | None:
@@ -86,7 +92,13 @@ class Service(MonitoredNode, Protocol):
         """Return the address of each partition's leader, indexed by partition."""
 
     def local_queue_stats(self) -> Iterator[dict[str, Any]]:
-        """Yield the statistics of each queue that this node leads."""
+        """Yield the statistics of each queue that this node leads, without their explanation."""
+
+    def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the full statistics of the named queues, and of those likely to have stalled.
+
+        The result has only queues that this node leads.
+        """
 
     async def change_ring(self, join: bool, addr: str) -> Response:
         """Add the node at `addr` to the ring if `join` is true, or else remove it."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Iterable
+from functools import partial
 from heapq import nlargest, nsmallest
 from operator import attrgetter
 from typing import Any
@@ -28,6 +30,7 @@ from message_queue.core.operations import (
     Peek,
     QueuePatterns,
     Redrive,
+    RedriveMessage,
     Response,
     ShowQueue,
 )
@@ -99,18 +102,34 @@ class NodeService:
         return await self.execute(Configure(queue, changes), forward)
 
     async def redrive(
-        self, queue: str, limit: int | None, forward: bool = True, queues: QueuePatterns = None
+        self,
+        queue: str,
+        limit: int | None,
+        forward: bool = True,
+        queues: QueuePatterns = None,
+        message_id: str | None = None,
     ) -> Response:
         """Move a queue's dead letters back to it.
 
         If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
         `limit` of None moves all of them. Only the queues that match `queues` receive messages.
+        With `message_id`, only that dead letter is moved.
         """
         stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status not in (200, 404):
             return stats_response
         settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
         target = settings["dead_letter"]
+        if message_id is not None:
+            # The message is either in the dead-letter queue of `queue`, or in `queue` itself.
+            redrive_from = partial(RedriveMessage, queues=queues, message_id=message_id)
+            if (
+                target is not None
+                and (response := await self.execute(redrive_from(target, queue), forward)).status
+                != 404
+            ):
+                return response
+            return await self.execute(redrive_from(queue), forward)
         to_sources = Redrive(queue, None, limit, queues=queues)
         if target is None:
             return await self.execute(to_sources, forward)
@@ -259,17 +278,26 @@ class NodeService:
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format, with series for some of the queues."""
-        leaders, queues_led = self._node.leaders, self._queues_led()
+        queues_led = self._queues_led()
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
-        waiting = [
-            queue for queue in queues_led if queue.ready_count and not queue.has_dead_letters
-        ]
-        stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
-        names = dict.fromkeys(queue.name for queue in deepest + stalled)
-        stats = [leaders[partition_of(name)].queue_stats(name) for name in names]
+        stats = list(self.explain_queues(queue.name for queue in deepest).values())
         return self._current_metrics().as_prometheus(
             stats, len(queues_led), self._pending_by_topic()
         )
+
+    def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the full statistics of the named queues, and of those likely to have stalled."""
+        waiting = [
+            queue
+            for queue in self._queues_led()
+            if queue.ready_count and not queue.has_dead_letters
+        ]
+        stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
+        return {
+            name: leader.queue_stats(name)
+            for name in dict.fromkeys([*names, *(queue.name for queue in stalled)])
+            if (leader := self._node.leaders.get(partition_of(name)))
+        }
 
     def _queues_led(self) -> list[QueueState]:
         return [

@@ -65,9 +65,7 @@ class Leases:
             and receipt == Receipt(entry.epoch, entry.attempt)
         ):
             return Verdict.NOT_LEASED
-        queue = self._table.by_name[entry.queue]
-        queue.activity.acked += 1
-        self._table.transition(queue, entry, SETTLING)
+        self._table.transition(self._table.by_name[entry.queue], entry, SETTLING)
         return DONE
 
     def settle_leased(self, lsns: Sequence[int], receipts: Sequence[str | None]) -> bool:
@@ -106,6 +104,9 @@ class Leases:
                 verdict = self.settle(lsn, receipt, require_lease)
             else:
                 verdict = self._settle_batch(batch, lsn, end, receipt)
+            if verdict is DONE:
+                queue_name = (batch or self._table.entries[lsn]).queue
+                self._table.by_name[queue_name].activity.acked += end + 1 - lsn
             verdicts.append((lsn, end, verdict))
             lsn = end + 1
         return verdicts
@@ -118,7 +119,6 @@ class Leases:
         if self._is_stale(receipt, Receipt(batch.epoch, 1)):
             return Verdict.OVERTAKEN
         self._table.set_settling(self._table.split_batch(batch, first, last), settling=True)
-        self._table.by_name[batch.queue].activity.acked += last + 1 - first
         return DONE
 
     def unsettle_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
@@ -200,12 +200,15 @@ class Leases:
             self._dispatcher.make_ready(self._table.by_name[entry.queue], entry, now_ms)
         return DONE
 
-    def nack(self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
+    def nack(
+        self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int, reason: str = ""
+    ) -> Verdict:
         """Return a message to its queue, to be delivered again after `delay_ms`."""
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
             return entry
         queue = self._table.by_name[entry.queue]
+        entry.nack_reason = reason or entry.nack_reason
         if entry.state is LEASED:
             queue.activity.failed += 1
             queue.activity.nacked_ms = now_ms
@@ -408,11 +411,12 @@ class Leases:
         elif lease.delayed_until_ms > now_ms:
             self._delay_retry(queue, entry, lease.delayed_until_ms)
 
-    def exhaust(self, lsn: int, attempts: int) -> None:
+    def exhaust(self, lsn: int, attempts: int, reason: str = "") -> None:
         """Resume dead-lettering a message that the previous leader may already have copied."""
         entry = self._table.get_entry(lsn)
         if entry is None:
             return
+        entry.nack_reason = reason
         if entry.state is not SETTLING:
             entry.attempt = max(entry.attempt, attempts)
             self._table.delivered[lsn] = entry  # A later leader needs the attempt count too.

@@ -236,6 +236,8 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """Whether the last allowed lease has expired, so that the next consume dead-letters it."""
     move: Move = Move.NONE
     """The progress of a move to another queue, or NONE if the message is not being moved."""
+    nack_reason: str = ""
+    """The last reason that a nack has given in this epoch, or ""."""
 
     @property
     def counted_attempts(self) -> int:

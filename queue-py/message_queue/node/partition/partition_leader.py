@@ -66,6 +66,7 @@ from message_queue.core.operations import (
     Produce,
     Publish,
     Purge,
+    PurgeMessage,
     Redrive,
     Response,
     ResponseCallback,
@@ -203,7 +204,7 @@ class PartitionLeader:
         self._revocations = Revocations()
         self.reader = BodyReader(machine, store, node.report_damage)
         self._read_ahead = ReadAhead(self.reader, node.memory, node.spawn)
-        self._inspector = Inspector(self.reader, node.cluster_ms, node.spawn)
+        self.inspector = Inspector(self.reader, node.cluster_ms, node.spawn)
         self._loop = asyncio.get_running_loop()
         self._token = 0
         self._due_ms: int | None = None
@@ -294,6 +295,7 @@ class PartitionLeader:
         | Revoke
         | Configure
         | Purge
+        | PurgeMessage
         | ConfigureTopic
         | DeleteTopic
         | Subscribe
@@ -314,6 +316,8 @@ class PartitionLeader:
                 if op.delete:
                     self.inbox.on_delete(op.queue)
                 self.machine.purge(token, op, node.cluster_ms())
+            case PurgeMessage():
+                return self.mover.purge_message(token, op)
             case ConfigureTopic():
                 topics.configure(token, op)
             case DeleteTopic():
@@ -371,7 +375,7 @@ class PartitionLeader:
         if isinstance(op, Export):
             return await export_page(self, op)
         if isinstance(op, Peek):
-            return await self._inspector.peek(op) or _UNREADABLE
+            return await self.inspector.peek(op) or _UNREADABLE
         return await self.mover.redrive(op)
 
     def _wait_for_commit(
@@ -717,7 +721,7 @@ class PartitionLeader:
         if not self.machine.queues.table.exists(queue):
             settings = self.machine.queues.table.settings(queue)
             return error_response(404, "No such queue", queue=queue, settings=settings)
-        stats = self.queue_stats(queue)
+        stats = self.queue_stats(queue) | self.mover.redrive_stats(queue)
         if op.with_configured:
             stats["configured"] = self.machine.queues.table.by_name[queue].configured
         return Response(200, msgspec.json.encode(stats))
@@ -728,4 +732,4 @@ class PartitionLeader:
 
     def queue_stats(self, queue: str) -> dict[str, object]:
         """Return a queue's statistics in the format of `GET /queues`."""
-        return self._inspector.queue_stats(queue)
+        return self.inspector.counts(queue) | self.inspector.explain(queue)
