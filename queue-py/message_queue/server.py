@@ -280,6 +280,8 @@ async def _shut_down(
     node: QueueNode, http_server: HttpServer, streams: Streams, peer_proxy: PeerProxy
 ) -> None:
     log.info("stopping", extra={"event": "stopping"})
+    if not node.halted.done():
+        node.links.announce_stop()
     http_server.close()
     await streams.stop()
     try:

@@ -76,7 +76,7 @@ async def restart(nodes: RoutineCluster, index: int) -> list[str]:
     return warnings()
 
 
-@pytest.mark.parametrize("setup", ["lock", "cache", "secure", "pair"])
+@pytest.mark.parametrize("setup", ["lock", "queue", "cache", "secure", "pair"])
 async def test_restarts_log_no_warning_but_a_crash_does(
     setup: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -581,7 +581,7 @@ class QueueNode:
         """Release the requests that depend on a silent peer or on a lost leader lease."""
         silent_peers = self.replicator.reachability.silent
         has_changed = silent_peers != self.peers.silent
-        if has_changed and self.peers.update_silent(silent_peers, self.links.connected):
+        if has_changed and self.peers.update_silent(silent_peers, self.links.expected_to_respond):
             self._ticks.speed_up(monotonic_ms())
         if silent_peers:
             self.router.abandon_silent_peers()
