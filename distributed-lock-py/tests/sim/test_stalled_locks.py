@@ -58,6 +58,16 @@ def test_stall_survives_timeouts_and_a_failover_until_the_release(tmp_path, opti
     simulate_service(tmp_path, Random(0), main)
 
 
+def test_unlimited_wait_for_an_ordinary_lock_is_stalled(tmp_path):
+    async def main(service):
+        for _ in range(2):
+            await start_client(service, lambda client: client.lock("a", wait=float("inf")))
+        await asyncio.sleep(20)
+        assert list(stalled(service)) == ["a"]
+
+    simulate_service(tmp_path, Random(0), main)
+
+
 def test_standbys_and_advancing_queues_are_not_stalled(tmp_path):
     async def main(service):
         await start_client(service, lambda client: client.lock("pool", **SEMAPHORE))

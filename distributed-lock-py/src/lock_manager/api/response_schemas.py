@@ -352,7 +352,7 @@ class NodeMetrics(msgspec.Struct):
         repairing: 1 while the node's data is being repaired, and otherwise 0. Example: 0
         stalled_seconds: How long clients have kept waiting behind the same holder, by lock name.
             The leader lists the five longest stalls of 15 s or more. Requests with a `value`, or
-            with a `wait_ms` of 12 hours or more, are standbys and do not count.
+            with a `wait_ms` of 24 hours, are standbys and do not count.
             Example: {"jobs": 95}
         latency_ms: Percentiles of the time from proposing a batch to applying it, on the leader.
             Example: {"commit": {"p50": 0.8, "p95": 1.4, "p99": 3.1}}

@@ -223,7 +223,7 @@ class BaseClient(ABC, Generic[L]):
         Returns:
             A `Lock`, which is not acquired yet.
         """
-        wait_ms = None if wait is None else DEFAULT_WAIT_MS
+        wait_ms = specs.STANDBY_WAIT_MS if wait is None else DEFAULT_WAIT_MS
         return self.lock(name, value=value, ttl=ttl, wait=wait, wait_ms=wait_ms, owner=owner)
 
     @abstractmethod

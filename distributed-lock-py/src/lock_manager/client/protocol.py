@@ -29,6 +29,9 @@ from lock_manager.vendor.nodekit.client.errors import WaitElapsedError
 from lock_manager.vendor.nodekit.client.numbering import NumberedRequest, RequestNumbering
 
 MAX_WAIT_MS = 86_400_000  # The server's limit. A longer wait consists of several requests.
+# The cluster does not report a request with the longest wait as stalled (see `node/stalls.py`), so
+# only standbys send it.
+_MAX_ORDINARY_WAIT_MS = 23 * 3_600_000
 WATCH_WAIT_MS = 30_000
 # A proxy may pass probes to another node, so only an overdue poll reveals a frozen one.
 PROXY_WATCH_WAIT_MS = 2_000
@@ -164,11 +167,12 @@ class LockProtocol:
             )
         deadline_s = math.inf if wait_ms is None else self._now() + wait_ms / 1000
         remaining_ms = math.inf if wait_ms is None else wait_ms
+        limit_ms = MAX_WAIT_MS if acquisition.spec.options.is_standby else _MAX_ORDINARY_WAIT_MS
         while True:
             try:
-                reply = await self._send_acquire(acquisition, int(min(remaining_ms, MAX_WAIT_MS)))
+                reply = await self._send_acquire(acquisition, int(min(remaining_ms, limit_ms)))
             except WaitElapsedError:
-                if remaining_ms <= MAX_WAIT_MS:
+                if remaining_ms <= limit_ms:
                     raise LockTimeout("timed out waiting for the lock") from None
                 await self.clean_up(acquisition)
                 remaining_ms = max(1, (deadline_s - self._now()) * 1000)
@@ -186,7 +190,7 @@ class LockProtocol:
                 # holds no locks, so the cycle is not a deadlock. Retry once under a separate ID.
                 acquisition.client_id = derive_client_id(acquisition.client_id)
                 acquisition.holds_other_locks = True
-            elif status != "timeout" or remaining_ms <= MAX_WAIT_MS:
+            elif status != "timeout" or remaining_ms <= limit_ms:
                 raise_for_response(reply.status, reply.body)
             # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
             remaining_ms = max(1, (deadline_s - self._now()) * 1000)

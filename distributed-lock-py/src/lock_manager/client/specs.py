@@ -26,6 +26,7 @@ class _DefaultWait(int):
 
 
 DEFAULT_WAIT_MS: int = _DefaultWait(10_000)
+STANDBY_WAIT_MS = float("inf")  # The wait of `campaign`, which is recognized by its identity.
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -37,6 +38,7 @@ class Options(msgspec.Struct, frozen=True):
         ttl_ms: The duration of the lease, or None for no lease.
         reentrant: Whether the request may share an enclosing hold of the same caller.
         fields: The corresponding fields of `POST /acquire`, except for the wait.
+        is_standby: Whether the caller is a candidate, which expects the holder to stay.
     """
 
     wait_ms: int | None
@@ -44,6 +46,7 @@ class Options(msgspec.Struct, frozen=True):
     ttl_ms: int | None
     reentrant: bool
     fields: dict[str, Any]
+    is_standby: bool = False
 
 
 class LockSpec(msgspec.Struct, frozen=True):
@@ -128,7 +131,9 @@ def build_options(
         fields["ttl_ms"] = lease_ms
     if value is not None:
         fields["value"] = _check_text(value, "value", MAX_VALUE_BYTES)
-    return Options(total_wait_ms, has_explicit_wait, lease_ms, reentrant, fields)
+    return Options(
+        total_wait_ms, has_explicit_wait, lease_ms, reentrant, fields, wait_ms is STANDBY_WAIT_MS
+    )
 
 
 def acquire_wait_ms(spec: LockSpec, blocking: bool, timeout: Duration | None) -> int | None:

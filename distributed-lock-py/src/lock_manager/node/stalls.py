@@ -19,8 +19,7 @@ from lock_manager.core.locks.state import Lock, Waiter
 SAMPLE_INTERVAL_S = 1.0
 MAX_SAMPLED_WAITS = 1_000  # A sample covers the oldest waits.
 MAX_GAP_MS = 120_000  # A stall ends if the lock has had no waiter for this long.
-# A client that waits without a limit sends requests with a timeout of one day.
-STANDBY_WAIT_MS = 12 * 3_600_000
+STANDBY_WAIT_MS = 84_600_000  # 23.5 hours.
 # Each reported name becomes a Prometheus series. One wait of the default 10 s creates none.
 MIN_REPORTED_MS = 15_000
 MAX_REPORTED_LOCKS = 5
@@ -72,7 +71,9 @@ class StallDetector:
 def _is_standby(machine: LockMachine, waiter: Waiter) -> bool:
     """Return whether a waiter looks like a candidate, which expects the holder to stay.
 
-    An election is an ordinary lock. Its candidates publish a value, wait without a limit, or both.
+    An election is an ordinary lock. Its candidates publish a value, or request the longest wait of
+    24 hours. The Python client requests at most 23 hours for any other lock. A separate field would
+    need a new log format, and would make the standbys of older clients look stalled.
     """
     wait_ms = machine.tickets[next(iter(waiter.tickets))].due_ms - waiter.since_ms
     return wait_ms >= STANDBY_WAIT_MS or bool(waiter.options and waiter.options.value)
