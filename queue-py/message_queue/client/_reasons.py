@@ -9,8 +9,9 @@ from typing import Final
 
 from message_queue.core.operations import MAX_REASON_CHARS
 
-_LIBRARY_ROOTS: Final = (PurePath(traceback.__file__).parent, PurePath(__file__).parents[1])
-"""The directories of the standard library and of this package."""
+_STANDARD_LIBRARY: Final = PurePath(traceback.__file__).parent
+_CLIENTS: Final = ("lock_manager", "message_queue", "mesi_cache", "secure_store")
+"""The packages that are libraries even if a program imports them from a checkout."""
 
 
 def reason_fields(reason: object) -> dict[str, str]:
@@ -39,12 +40,13 @@ def describe_failure(error: BaseException) -> str:
 def _is_application(frame: FrameType, block: FrameType) -> bool:
     """Return whether a frame runs the application's code. `block` has the `with` statement."""
     # The block's package is the application, even if it is installed like a library.
-    packages = {str(item.f_globals.get("__name__")).partition(".")[0] for item in (frame, block)}
+    package, own = (str(item.f_globals.get("__name__")).split(".")[0] for item in (frame, block))
     # The code of a Cython module has a relative file name, so prefer the module's location.
     path = PurePath(str(frame.f_globals.get("__file__", frame.f_code.co_filename)))
-    is_library = len(packages) > 1 and any(
-        parent.name in ("site-packages", "dist-packages") or parent in _LIBRARY_ROOTS
+    is_installed = any(
+        parent.name in ("site-packages", "dist-packages") or parent == _STANDARD_LIBRARY
         for parent in path.parents
     )
+    is_library = package != own and (is_installed or package in _CLIENTS)
     # Generated code, such as a dataclass's `__init__`, has a file name like "<string>".
     return frame is block or not (is_library or frame.f_code.co_filename.startswith("<"))

@@ -39,5 +39,10 @@ def test_script_can_fail_in_another_module_of_the_application() -> None:
     assert describe_failure(error) == "KeyError at srv/jobs.py:1"
 
 
+def test_client_from_a_checkout_is_not_the_application() -> None:
+    client = define("/checkout", "secure_store.client", CALL, {}.popitem)
+    assert describe_failure(define("/srv", "jobs", BLOCK, client)()) == "KeyError at srv/jobs.py:2"
+
+
 def test_exception_without_a_traceback_has_no_location() -> None:
     assert describe_failure(ValueError("secret")) == "ValueError"
