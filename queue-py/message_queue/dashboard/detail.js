@@ -32,7 +32,7 @@ function Reason({ message: { reason, nack_reason: nackReason, deliveries = 0 } }
   const times = deliveries === 1 ? "once" : `${formatNumber(deliveries)} times`;
   return reason && html`
     ${nackReason && html`<div><code>${nackReason}</code></div>`}
-    <div class="soft">${reason === "max_deliveries" ? `Delivered ${times}, never acknowledged` : `${reason}; delivered ${times}`}</div>`;
+    <div class="soft ${nackReason ? "secondary" : ""}">${reason === "max_deliveries" ? `Delivered ${times}, never acknowledged` : `${reason}; delivered ${times}`}</div>`;
 }
 
 /** The open queue. Each has its own instance, so a dialog that outlives the view still acts on the queue that it names. */

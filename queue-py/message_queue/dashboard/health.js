@@ -40,11 +40,11 @@ export function assessHealth(ring, nodes, isReady) {
 }
 
 /** Describe the queues whose ready messages get no acks. `stalled` is that field of GET /overview. */
-export function findProblems(stalled = []) {
+export function findProblems(stalled = [], openQueue) {
   const stuck = stalled.filter((queue) => queue.stalled_ms >= STALLED_MS);
   const others = stuck.length === MAX_STALLED ? " Further queues may be waiting." : "";
   return stuck.map((queue) => ({
-    reason: html`${queueLink(queue.queue)} has ${pluralize(queue.ready, "ready message")}, and has had no ack for ${formatDuration(queue.stalled_ms)}. ${queue.cause}`,
+    reason: html`${queueLink(queue.queue)} has ${pluralize(queue.ready, "ready message")}, and has had no ack for ${formatDuration(queue.stalled_ms)}. ${queue.queue !== openQueue && queue.cause}`, // The open queue shows its own cause.
     action: queue === stuck.at(-1) && `Start a consumer, or check the one that holds the queue's in-flight messages.${others}`,
   }));
 }

@@ -195,7 +195,7 @@ async function send(queue) {
 
 openFromUrl();
 draw(() => html`
-  <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live} health=${assessHealth(ring, nodes, live.readiness.isReady)} problems=${findProblems(queues.stalled)}>
+  <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live} health=${assessHealth(ring, nodes, live.readiness.isReady)} problems=${findProblems(queues.stalled, detail?.name)}>
     <${Stale} when=${live.readiness.hasResult && !live.readiness.isSilent && !live.readiness.isReady} reason="this node is not ready, so its view may be outdated">
       ${detail?.render(nameOf, send) ?? html`
         <${Traffic} history=${history} scope="Cluster" depths=${[{ label: "Stored", value: "messages" }]} />
