@@ -43,6 +43,7 @@ class Metrics:
     store_failures: int = 0
     store_evictions: int = 0
     disk_evictions: int = 0
+    disk_eviction_ms: float = float("-inf")  # When this node last evicted for lack of disk space.
     hit_ms: Latency = field(default_factory=Latency)
     miss_ms: Latency = field(default_factory=Latency)
     write_ms: Latency = field(default_factory=Latency)

@@ -15,6 +15,7 @@ from typing import TypeVar
 from msgspec.structs import asdict
 
 from mesi_cache.api.cluster_responses import CopiesResponse, KeyCopies, MembersResponse
+from mesi_cache.clock import now_ms
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
@@ -99,6 +100,7 @@ class ClusterView:
     ) -> None:
         self._id = node_id
         self._machine = machine
+        self._metrics = metrics
         self._members = members
         self._peers = peers
         self._queries = queries
@@ -215,6 +217,10 @@ class ClusterView:
             near_clients=len(self._machine.lender.sessions),
             near_copies=self._machine.lender.copy_count,
             near_hits=counts.near_hits,
+            clock_ms=now_ms(),
+            disk_eviction_age_ms=(
+                now_ms() - self._metrics.disk_eviction_ms if self._metrics.disk_evictions else None
+            ),
         )
 
     # --- GET /copies ---

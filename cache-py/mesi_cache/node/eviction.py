@@ -28,7 +28,7 @@ from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.records import Cas, Delete, Operation
 from mesi_cache.core.replication.disk_health import RESTART_GRACE_MS
-from mesi_cache.core.step import NEVER, Response, Unavailable, WriteResult
+from mesi_cache.core.step import Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.main_memory import MainMemory
@@ -67,7 +67,6 @@ class Evictor:
         self._metrics = metrics
         self._apply_to_all = apply_to_all
         self._round_start = 0  # The value of `next_use()` in the previous round.
-        self._disk_eviction_ms = -NEVER  # When this node last evicted for lack of disk space.
         self._unreported = Counter[str]()  # Evictions since the last report, by "disk" or "limit".
 
     async def report(self) -> None:
@@ -114,7 +113,7 @@ class Evictor:
         is_in_grace = since_ms is not None and now_ms() < since_ms + RESTART_GRACE_MS
         if is_in_grace and self._machine.replication.view.has_backups:
             # A node that is evicting anyway needs its whole margin, or it would reject writes.
-            is_evicting = now_ms() < self._disk_eviction_ms + RESTART_GRACE_MS
+            is_evicting = now_ms() < self._metrics.disk_eviction_ms + RESTART_GRACE_MS
             disk_bytes = usage.disk_limit_bytes if is_evicting else usage.restart_disk_limit_bytes
             return usage.limit_bytes * count / (count - 1), disk_bytes
         return usage.limit_bytes, usage.disk_limit_bytes
@@ -146,7 +145,7 @@ class Evictor:
         self._unreported[cause] += deleted
         if deleted and cause == "disk":
             self._metrics.disk_evictions += deleted
-            self._disk_eviction_ms = now_ms()
+            self._metrics.disk_eviction_ms = now_ms()
         for key in victims:
             usage.defer(key)  # A key whose home is down must not block the others.
         return deleted > 0

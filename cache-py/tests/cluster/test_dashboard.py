@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -256,6 +257,42 @@ async def test_marks_copies_whose_home_is_down(
     await expect(cells(page, key).nth(0).locator(".unusable")).to_be_visible()
     await expect(cells(page, key).nth(1).locator(".home")).to_be_visible()
     await visitor.close()  # Close the browser before the nodes stop.
+
+
+# A `sitecustomize` module that gives each node a disk of 16 MiB.
+SMALL_DISK = """
+import contextlib, os, shutil
+
+def disk_usage(path, real=shutil.disk_usage):
+    used = 0
+    for file in os.scandir(path):
+        with contextlib.suppress(FileNotFoundError):
+            used += file.stat().st_size
+    return real(path)._replace(total=2**24, used=used, free=max(0, 2**24 - used))
+
+shutil.disk_usage = disk_usage
+"""
+
+
+async def test_banner_names_a_peer_that_has_evicted_for_disk_space(
+    visitor: Visitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SMALL_DISK)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    async with Cluster(argv("--copies=1", "--store_bytes=500000000"), 2, root=tmp_path) as nodes:
+        await wait_connected(nodes)
+
+        async def write_and_check() -> bool:
+            async with nodes.client(1) as client:
+                await client.post("/write", {"key": os.urandom(8).hex(), "value": "x" * 200_000})
+            return (await request_json(nodes, 1, "/metrics"))["disk_evictions"] > 0
+
+        await until(write_and_check, "nodeB evicts values")
+        page = await visitor.open(nodes.url(0))
+        banner = page.get_by_role("region", name="Health")
+        await expect(banner.get_by_text("Values were evicted")).to_contain_text("nodeB")
+        await expect(banner).not_to_contain_text("Healthy")
+        await visitor.close()  # Close the browser before the nodes stop.
 
 
 async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_path: Path) -> None:

@@ -267,8 +267,6 @@ async def test_shows_waiters_and_stalled_lock(visitor: Visitor, cluster: LockClu
     )
     await expect(grants.get_by_role("img", name="Granted: between 0/s and 0/s")).to_have_count(0)
     await expect(page.get_by_role("figure", name="Waiters")).to_contain_text("requests 2")
-    await page.goto(cluster.url(leader, "/"))
-    await visitor.enter_token(page, TOKEN)
     banner = page.get_by_role("region", name="Health")
     await expect(banner).to_contain_text("Needs attention", timeout=60_000)
     await expect(banner).to_contain_text("waited for invoices")

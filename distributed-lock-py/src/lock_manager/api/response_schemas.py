@@ -297,6 +297,8 @@ class NodeStatus(msgspec.Struct):
             Example: "The node has lost its data and is being repaired: copying the leader's log"
         disk_warnings: The current problems of the node's disk.
             Example: ["The disk that holds data/node1 is full"]
+        stalled_seconds: The metric of that name, which followers also report here.
+            Example: {"jobs": 95}
     """
 
     state: Literal["LEADER", "FOLLOWER", "CANDIDATE"]
@@ -316,6 +318,7 @@ class NodeStatus(msgspec.Struct):
     directory: DirectoryStatus | None = None
     repair: str | None = None
     disk_warnings: list[str] = []
+    stalled_seconds: dict[str, int] = {}
 
 
 class NodeMetrics(msgspec.Struct):

@@ -57,7 +57,7 @@ async function loadLock(name, consistency = "stale") {
 }
 
 const stallsLoader = new Loader(async () => {
-  const durations = Object.entries(metrics.stalled_seconds ?? {}).sort(([, a], [, b]) => b - a);
+  const durations = Object.entries(findLeader(nodes)?.status.stalled_seconds ?? {}).sort(([, a], [, b]) => b - a);
   const stalledLocks = await Promise.all(durations.map(async ([name, seconds]) => ({ ...(await loadLock(name)), seconds })));
   stalls = stalledLocks.filter(({ holders }) => holders.length > 0);
   return STALLS_RELOAD_MS;

@@ -99,6 +99,7 @@ class NodeMonitor:
             directory=self._lifecycle.status(),
             repair=self._repair.describe(),
             disk_warnings=self._disk.warnings(),
+            stalled_seconds=self._stalls.longest(),
         )
 
     def peer_urls(self) -> dict[str, str]:
