@@ -228,11 +228,12 @@ groups:
           summary: "The backing store of {{ $labels.instance }} is not responding, so requests for uncached keys fail with 503."
           runbook_url: deploy/runbook.md#the-backing-store-fails
       - alert: CacheEvictsForDiskSpace
-        expr: increase(mesi_cache_disk_evictions_total[15m]) > 0
+        # The first operand supplies the label `path`.
+        expr: last_over_time(service_disk_free_bytes[15m]) and on (job, instance) increase(mesi_cache_disk_evictions_total[15m]) > 0
         for: 0s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is deleting cached values because its disk is nearly full."
+          summary: "{{ $labels.instance }} is deleting cached values because the disk of {{ $labels.path }} is nearly full."
           runbook_url: deploy/runbook.md#the-cache-evicts-for-lack-of-disk-space
       - alert: CachePeersAway
         expr: mesi_cache_peers_connected < on (job) group_left () max by (job) (max_over_time(mesi_cache_peers_connected[1h]))

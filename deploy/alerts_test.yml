@@ -462,6 +462,8 @@ tests:
     input_series:
       - {series: 'mesi_cache_disk_evictions_total{job="mesi-cache", instance="a"}', values: 0x7 50x7 stale _ 0x70}
       - {series: 'mesi_cache_disk_evictions_total{job="mesi-cache", instance="b"}', values: 0x88}
+      - {series: 'service_disk_free_bytes{job="mesi-cache", instance="a", path="/data"}', values: 1000x15 stale _ 1000x70}
+      - {series: 'service_disk_free_bytes{job="mesi-cache", instance="b", path="/data"}', values: 1000x88}
       - {series: 'mesi_cache_store_evictions_total{job="mesi-cache", instance="b"}', values: 0+100x88}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
