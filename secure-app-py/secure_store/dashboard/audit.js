@@ -89,7 +89,8 @@ export class AuditLog {
           <span class="soft" hidden=${this.#searchResults !== null}>The newest ${MAX_ROWS} entries from the reachable nodes, except successful reads of /metrics</span>
           <div class="right">
             <button aria-pressed=${this.#buffered !== null} onClick=${() => this.#togglePause()}>${this.#buffered ? `Resume (${formatNumber(this.#buffered.length)}${this.#buffered.length < MAX_ENTRIES ? "" : "+"} new)` : "Pause"}</button>
-            <input type="search" aria-label="Search the audit log" placeholder="User, action, key, outcome…" value=${this.#query} onInput=${(event) => this.#onSearchInput(event)} />
+            <input type="search" aria-label="Search the audit log" placeholder="User, action, key, outcome…" value=${this.#query} onInput=${(event) => this.#onSearchInput(event)}
+              onKeyDown=${(event) => event.key === "Enter" && this.#query && this.#searchOlder()} />
           </div>
         </div>
         ${this.#missedCount > 0 && !this.#searchResults && html`<p class="warn">The live view has skipped entries during bursts (${formatNumber(this.#missedCount)} so far). A search of the whole log includes them.</p>`}

@@ -285,7 +285,7 @@ async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair)
     await expect(log.get_by_role("cell", name="nodeA", exact=True).first).to_be_visible()
     search = page.get_by_role("searchbox", name="Search the audit log")
     await search.fill("pair.started")
-    await page.get_by_role("button", name="Search the whole log").click()
+    await search.press("Enter")
     await expect(page.get_by_text("log of nodeA and nodeB has been searched")).to_be_visible()
     for node in ("nodeA", "nodeB"):
         startup_row = log.get_by_role("row").filter(has_text=f"node:{node}").first
