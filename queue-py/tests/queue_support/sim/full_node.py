@@ -64,6 +64,10 @@ class SimTransport:
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)
 
+    @property
+    def expected_to_respond(self) -> set[int]:
+        return set(self.connected)
+
     def is_older(self, _position: int, _version: int) -> bool:
         return False
 
