@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import traceback
+from functools import lru_cache
 from pathlib import PurePath
-from types import FrameType
 from typing import Final
 
 from message_queue.core.operations import MAX_REASON_CHARS
@@ -30,23 +30,23 @@ def describe_failure(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
         frames += traceback.walk_tb(error.__traceback__)
-    for frame, line in reversed(frames):
-        if _is_application(frame, block=frames[0][0]):
-            path = "/".join(PurePath(frame.f_code.co_filename).parts[-2:])
-            return f"{type(error).__name__} at {path}:{line}"
+    packages = [str(frame.f_globals.get("__name__")).partition(".")[0] for frame, _ in frames]
+    for (frame, line), package in zip(reversed(frames), reversed(packages), strict=True):
+        filename = frame.f_code.co_filename
+        # The code of a Cython module has a relative file name, so prefer the module's location.
+        is_library = _is_library(package, str(frame.f_globals.get("__file__", filename)))
+        # Generated code, such as a dataclass's `__init__`, has a file name like "<string>".
+        is_generated = filename.startswith("<") and frame is not frames[0][0]
+        # The first frame has the `with` block. Its package is the application, even if installed.
+        if not is_generated and (package == packages[0] or not is_library):
+            return f"{type(error).__name__} at {'/'.join(PurePath(filename).parts[-2:])}:{line}"
     return type(error).__name__
 
 
-def _is_application(frame: FrameType, block: FrameType) -> bool:
-    """Return whether a frame runs the application's code. `block` has the `with` statement."""
-    # The block's package is the application, even if it is installed like a library.
-    package, own = (str(item.f_globals.get("__name__")).split(".")[0] for item in (frame, block))
-    # The code of a Cython module has a relative file name, so prefer the module's location.
-    path = PurePath(str(frame.f_globals.get("__file__", frame.f_code.co_filename)))
-    is_installed = any(
+@lru_cache(maxsize=1024)
+def _is_library(package: str, path: str) -> bool:
+    """Return whether a module is a library. Without the cache, this costs more than the nack."""
+    return package in _CLIENTS or any(
         parent.name in ("site-packages", "dist-packages") or parent == _STANDARD_LIBRARY
-        for parent in path.parents
+        for parent in PurePath(path).parents
     )
-    is_library = package != own and (is_installed or package in _CLIENTS)
-    # Generated code, such as a dataclass's `__init__`, has a file name like "<string>".
-    return frame is block or not (is_library or frame.f_code.co_filename.startswith("<"))
