@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import permutations
 from typing import Any
 
@@ -232,7 +231,7 @@ def _check_id(_context: click.Context, _option: click.Parameter, text: str | Non
     "message_id",
     callback=_check_id,
     metavar="ID",
-    help="Remove only the message that peek shows with this ID, unless it is in flight.",
+    help="Remove only this message. Take the ID from the first column of 'peek QUEUE'.",
 )
 @click.argument("queue")
 def purge(
@@ -271,12 +270,17 @@ def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, 
     terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
 
 
-async def _find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:
-    """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
-    with suppress(admin_client.RejectedError):
-        return await admin_client.request(
+async def _warn_if_missing(url: tuple[str, ...], token: Token | None, queue: str) -> None:
+    """Warn about a name that may be mistyped.
+
+    A scheduled command must not fail for it, because a restart forgets empty, unconfigured queues.
+    """
+    try:
+        await admin_client.request(
             url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
         )
+    except admin_client.RejectedError as error:
+        terminal.echo(terminal.escape(f"Warning: {queue}: {error}"), error=True)
 
 
 @main.command(short_help="Move dead letters back to their queue.")
@@ -287,7 +291,7 @@ async def _find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> 
     "message_id",
     callback=_check_id,
     metavar="ID",
-    help="Move only the dead letter that peek of the dead-letter queue shows with this ID.",
+    help="Move only this dead letter. Take the ID from the first column of 'peek QUEUE.dead'.",
 )
 @click.option("--max", "limit", type=click.IntRange(1), help="Maximum number of messages to move.")
 @click.argument("queue")
@@ -311,8 +315,8 @@ def redrive(
     body = {"max": limit} if message_id is None else {"id": message_id}
     row = call(url, token, "POST", path_of("queues", queue, "redrive"), body=body)
     total = row["remaining"] + row["messages"]
-    if not total and not commands.run_or_exit(_find_queue(url, token, row["queue"])):
-        call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
+    if not total:
+        commands.run_or_exit(_warn_if_missing(url, token, queue))
     last_progress_s = time.monotonic()
     with progress.bar("Redriving") as update_progress:
         while row["status"] == "redriving" and time.monotonic() < last_progress_s + REDRIVE_STALL_S:
