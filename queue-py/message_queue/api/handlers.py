@@ -17,7 +17,6 @@ from aiohttp import web
 
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import PendingAck, settle
-from message_queue.api.consumer_names import consumer_name
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.schemas import (
     ConsumeQuery,
@@ -31,6 +30,7 @@ from message_queue.api.schemas import (
     RingQuery,
     SettingsBody,
     check_name,
+    consumer_name,
     decode_json,
     parse_ack,
     parse_consume,
@@ -231,9 +231,8 @@ class Handlers:
     async def redrive(self, request: Request) -> None:
         """Handle `POST /queues/{queue}/redrive`."""
         query = read_query(request.target, RedriveQuery)
-        body = decode_json(request.body, _redrive_decoder) if request.body else None
-        limit = body.max if body is not None and query.max is None else query.max
-        message_id = query.id or (body.id if body is not None else None) or None
+        body = decode_json(request.body or b"{}", _redrive_decoder) or RedriveBody()
+        limit, message_id = query.max or body.max, query.id or body.id or None
         name, scope = self._queue_name(request), self._access.scope(request.headers)
         if scope is not UNLIMITED:
             await self._check_sources(name, scope)

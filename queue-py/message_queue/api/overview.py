@@ -45,7 +45,7 @@ class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
         most: The maximum number of queues. Example: 100
         here: Whether to consider only the queues that this node leads.
         explain: Whether to add `stalled`, and the fields that explain each queue's backlog. They
-            are omitted while the cluster has a node of 0.6.0.
+            can be absent while the cluster has a node of 0.6.0.
     """
 
     search: Annotated[str, Meta(max_length=256)] = ""
@@ -97,7 +97,7 @@ class Overview(Struct, forbid_unknown_fields=True):
         missing: The reason for each node that did not respond, by its ID. Example: {"nodeB": "no
             answer in time"}
         cpu_ms: The most CPU time that any one node spent on the request. Example: 0.4
-        stalled: Up to three queues with a high `stalled_ms`, whatever the search.
+        stalled: Up to three of the queues that have stalled longest. `search` does not apply.
     """
 
     queues: list[QueueSummary]
@@ -120,7 +120,6 @@ def depth(queue: QueueSummary) -> int:
 
 _IDLE_RATES = [0.0, 0.0, 0.0]
 _get_counters = itemgetter("arrived", "acked", "failed")
-_get_diagnosis = itemgetter("consumers", "stalled_ms", "cause")
 _SORT_KEYS: Mapping[str, Callable[[QueueSummary], Any]] = {
     "depth": lambda queue: (-depth(queue), queue.queue),
     "age": lambda queue: (-(queue.oldest_age_ms or 0), queue.queue),
@@ -181,7 +180,14 @@ class OverviewHandler:
                 "here": "true",
             }
             target = f"/overview?{urlencode(parameters)}"
-            for name, _, peer_response in await self._query_peers(request, target, query.explain):
+            suffix = "&explain=true" if query.explain else ""
+            responses = await self._peers.query_all(request, target + suffix, PEER_TIMEOUT_S)
+            if any(
+                isinstance(body, PeerQueryError) and str(body) == "Unknown field"
+                for _, _, body in responses
+            ):  # A node of 0.6.0 rejects `explain`.
+                responses = await self._peers.query_all(request, target, PEER_TIMEOUT_S)
+            for name, _, peer_response in responses:
                 if isinstance(peer_response, PeerQueryError):
                     overview.missing[name] = str(peer_response)
                     continue
@@ -193,19 +199,6 @@ class OverviewHandler:
                 overview.cpu_ms = max(overview.cpu_ms, peer_overview.cpu_ms)
             overview.queues = nsmallest(query.most, overview.queues, key=_SORT_KEYS[query.by])
         request.respond(msgspec.json.encode(overview))
-
-    async def _query_peers(
-        self, request: Request, target: str, explain: bool
-    ) -> list[tuple[str, str, Any]]:
-        """Query the other nodes, without `explain` if one of them does not know that parameter."""
-        if explain:
-            responses = await self._peers.query_all(
-                request, f"{target}&explain=true", PEER_TIMEOUT_S
-            )
-            errors = [str(body) for *_, body in responses if isinstance(body, PeerQueryError)]
-            if "Unknown field" not in errors:
-                return responses
-        return await self._peers.query_all(request, target, PEER_TIMEOUT_S)
 
     async def _rank_local_queues(self, query: OverviewQuery, scope: Scope) -> Overview:
         """Rank the queues that this node leads, yielding to the event loop between chunks."""
@@ -246,7 +239,12 @@ class OverviewHandler:
             stats["oldest_age_ms"],
             stored,
             self._name,
-            *((acked, failed, *_get_diagnosis(stats)) if "cause" in stats else ()),
+            # A node of 0.6.0 rejects these fields, so only explained queues have them.
+            acked if "cause" in stats else UNSET,
+            failed if "cause" in stats else UNSET,
+            stats.get("consumers", UNSET),
+            stats.get("stalled_ms", UNSET),
+            stats.get("cause", UNSET),
         )
 
     def _update_rates(self, counters: dict[str, tuple[int, ...]]) -> None:

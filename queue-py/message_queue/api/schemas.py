@@ -439,6 +439,7 @@ def check_name(value: str, field: str) -> str:
 # --- Conversion between HTTP and operations -------------------------------------------------------
 
 
+MAX_CONSUMER_CHARS = 80
 _json = msgspec.json.Encoder()
 _produce_decoder = msgspec.json.Decoder(ProduceBody)
 _publish_decoder = msgspec.json.Decoder(PublishBody)
@@ -530,6 +531,16 @@ def _with_trace_context(message: NewMessage, trace: dict[str, str]) -> NewMessag
     if any(name.lower() == "traceparent" for name in headers):
         return message
     return replace(message, headers=_json.encode(trace | headers))
+
+
+def consumer_name(headers: Mapping[str, str], address: str | None) -> str:
+    """Return the name that a client has given itself, or else its address.
+
+    The name is only displayed, so the headers need not come from a trusted proxy.
+    """
+    name = headers.get("X-Consumer") or headers.get("X-Forwarded-For") or address or ""
+    # Invalid UTF-8 in a header becomes surrogates, which could not be sent to the other nodes.
+    return name[:MAX_CONSUMER_CHARS].encode(errors="replace").decode()
 
 
 def parse_consume(query: ConsumeQuery | NextBody, consumer: str) -> Consume:

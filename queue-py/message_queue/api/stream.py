@@ -40,7 +40,6 @@ from message_queue.api.acks import (
     pending_ack_from_item,
     settle,
 )
-from message_queue.api.consumer_names import consumer_name
 from message_queue.api.frames import (
     AckItem,
     Cid,
@@ -56,7 +55,13 @@ from message_queue.api.frames import (
     SubscribeItem,
     UnsubscribeItem,
 )
-from message_queue.api.schemas import check_name, new_messages, parse_nack, require_message_id
+from message_queue.api.schemas import (
+    check_name,
+    consumer_name,
+    new_messages,
+    parse_nack,
+    require_message_id,
+)
 from message_queue.api.service import Delivered, Service
 from message_queue.api.subscriber import Subscriber
 from message_queue.api.websocket import TEXT, WebSocket

@@ -166,7 +166,7 @@ export class QueueDetail {
     const { stats, name } = this;
     const tab = this.#tab;
     const copies = stats?.replicas.filter((addr) => addr !== stats.owner).map(nameOf).join(", ");
-    // A purge empties the whole queue, so a tab that the user has chosen offers it only if it has all the messages.
+    // A purge empties the whole queue. "In flight" and "Delayed" therefore offer it only if every message is in that state.
     const canPurge = stats && depth(stats) > 0 && (tab === "ready" || (tab !== "dead" && stats[tab] === depth(stats)));
     // A redrive moves the queue's own dead letters if it has any, and otherwise those that the queue holds.
     const canRedrive = stats?.dead ? tab === "dead" || !this.#shows("source") : this.#shows("source");

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterable
-from functools import partial
 from heapq import nlargest, nsmallest
 from operator import attrgetter
 from typing import Any
@@ -122,14 +121,11 @@ class NodeService:
         target = settings["dead_letter"]
         if message_id is not None:
             # The message is either in the dead-letter queue of `queue`, or in `queue` itself.
-            redrive_from = partial(RedriveMessage, queues=queues, message_id=message_id)
-            if (
-                target is not None
-                and (response := await self.execute(redrive_from(target, queue), forward)).status
-                != 404
-            ):
-                return response
-            return await self.execute(redrive_from(queue), forward)
+            for holder, source in [(target, queue), (queue, None)] if target else [(queue, None)]:
+                operation = RedriveMessage(holder, source, queues=queues, message_id=message_id)
+                if (response := await self.execute(operation, forward)).status != 404:
+                    break
+            return response
         to_sources = Redrive(queue, None, limit, queues=queues)
         if target is None:
             return await self.execute(to_sources, forward)
@@ -294,7 +290,7 @@ class NodeService:
         ]
         stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
         return {
-            name: leader.queue_stats(name)
+            name: leader.inspector.stats(name)
             for name in dict.fromkeys([*names, *(queue.name for queue in stalled)])
             if (leader := self._node.leaders.get(partition_of(name)))
         }

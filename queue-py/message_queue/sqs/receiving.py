@@ -12,8 +12,8 @@ from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from message_queue.api.consumer_names import consumer_name
 from message_queue.api.responses import ONE_ACKED
+from message_queue.api.schemas import consumer_name
 from message_queue.api.service import NODE_STOPPING, Delivered, Service, poll
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (

@@ -114,6 +114,53 @@ def test_growing_backlog_has_a_cause_and_a_draining_one_has_none(tmp_path):
     simulate(1, tmp_path, scenario)
 
 
+@pytest.mark.parametrize(
+    ("count", "job_s", "fields"),
+    [
+        pytest.param(100, 0.1, {}, id="bursts"),
+        pytest.param(2, 10, {}, id="slow jobs"),
+        pytest.param(2, 7, {"group_id": "a"}, id="groups"),
+        pytest.param(3, 0, {"group_id": "a", "delay_ms": 20_000}, id="delayed groups"),
+    ],
+)
+def test_healthy_workload_has_no_cause(tmp_path, count, job_s, fields):
+    async def scenario(world):
+        start_worker(world, job_s, prefetch=1)
+        await world.produce("jobs", 1)
+        await world.sleep(100)
+        for _ in range(3):
+            messages = [{"body": n, **fields} for n in range(count)]
+            await world.request("POST", "/produce", {"queue": "jobs", "messages": messages})
+            for _ in range(12):
+                await world.sleep(2)
+                assert (await stats(world))["cause"] is None
+
+    simulate(1, tmp_path, scenario)
+
+
+def test_pause_between_short_polls_is_not_a_missing_consumer(tmp_path):
+    async def scenario(world):
+        await world.produce("jobs", 2)
+        await take_and_settle(world, "/ack")
+        for cause in (None, NO_CONSUMER):
+            await world.sleep(10)
+            assert (await stats(world))["cause"] == cause
+
+    simulate(1, tmp_path, scenario)
+
+
+def test_blocked_group_is_found_beside_a_longer_one_that_advances(tmp_path):
+    async def scenario(world):
+        await produce_group(world, 200, group_id="busy")
+        await produce_group(world, 2, priority=9)
+        await world.request("GET", "/consume?queue=jobs")
+        start_worker(world, 0.7)
+        await world.sleep(20)
+        assert (await stats(world))["cause"].startswith("A group is blocked")
+
+    simulate(1, tmp_path, scenario)
+
+
 def test_failures_are_counted_and_named(tmp_path):
     async def scenario(world):
         await world.produce("jobs", 4)
@@ -168,11 +215,14 @@ def test_delayed_messages_stall_only_once_they_are_due(tmp_path):
 @pytest.mark.parametrize("dead", ["jobs.dead", "failures"])
 def test_dead_letters_are_listed_and_do_not_stall(tmp_path, dead):
     async def scenario(world):
+        await world.sleep(30)  # Wait until the owners are balanced.
         await world.request("PUT", "/queues/jobs", {"max_deliveries": 1, "dead_letter": dead})
         await produce_group(world, 5)
         ids = [(await take_and_settle(world, "/nack"))["id"] for _ in range(5)]
         await world.sleep(1)
-        owner = (await stats(world, dead))["owner"]
+        result = await stats(world, dead)
+        assert (result["stalled_ms"], result["cause"]) == (0, None)
+        owner = result["owner"]
         await world.stop(next(machine for machine in world.machines if machine.addr == owner))
         for _ in range(2):
             await world.sleep(10)

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from message_queue.node.partition.partition_leader import PartitionLeader
+from message_queue.node.partition.inspection import Inspector
 from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
@@ -59,17 +59,17 @@ def test_queue_listing_is_paged_and_yields_to_event_loop(
     monkeypatch.setattr("message_queue.step_scheduler.CHUNK_SIZE", 2)
     names = [SPECIAL_NAME, *"bcdefghijk", "k.dead"]
     calls_per_iteration: Counter[object] = Counter()
-    queue_stats = PartitionLeader.queue_stats
+    queue_stats = Inspector.stats
 
     async def scenario(world: World) -> None:
-        def counting_queue_stats(leader: PartitionLeader, queue: str) -> dict[str, object]:
-            calls_per_iteration[leader.node, world.loop.iterations] += 1
-            return queue_stats(leader, queue)
+        def counting_queue_stats(inspector: Inspector, queue: str) -> dict[str, object]:
+            calls_per_iteration[inspector._clock.__self__, world.loop.iterations] += 1
+            return queue_stats(inspector, queue)
 
         for name in names:
             await world.produce(name, 1)
         await world.sleep(4)  # Wait for leadership to settle.
-        monkeypatch.setattr(PartitionLeader, "queue_stats", counting_queue_stats)
+        monkeypatch.setattr(Inspector, "stats", counting_queue_stats)
         listing = await world.request("GET", "/queues")
         assert [q["queue"] for q in listing.pop("queues")] == names
         assert listing == {"complete": True}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 WINDOW_MS = 30_000
-"""The minimum distance between two samples of the counters."""
+"""The minimum time between two samples of the counters."""
 
 
 class Sample(Struct, frozen=True, gc=False):
@@ -28,6 +28,7 @@ class Activity(Struct, gc=False):
     acked_ms: int = 0
     """When the last ack committed."""
     nacked_ms: int = 0
+    """When the last nack arrived."""
     timed_acks: int = 0
     """The value of `acked` at `acked_ms`."""
     window_start: Sample = Sample()

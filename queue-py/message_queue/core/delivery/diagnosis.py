@@ -19,11 +19,15 @@ from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import QueueTable
 
 MAX_INSPECTED = 5000
-"""The number of a queue's deliveries that one request examines."""
+"""The number of a queue's deliveries, or of its groups, that one request looks through."""
+MAX_GROUPS = 200
+"""The number of groups with several messages that are checked for a blockage, oldest first."""
 BRIEF_MS = 1000
-"""A wait of a message, or a gap between a consumer's requests, that needs no explanation."""
-QUIET_MS = 5000
-"""How long consumers may settle nothing before that is reported."""
+"""A gap between a consumer's requests, or a retry of a message, that is too short to report."""
+GRACE_MS = 15_000
+"""How long messages may wait without a cause, as they do for bursts, slow jobs and short polls."""
+FIRST_GRACE_MS = 5000
+"""The grace period until the first ack shows that the queue has a working consumer."""
 
 
 def holder_of(item: Leased) -> str | None:
@@ -52,13 +56,16 @@ class Diagnosis:
         self._queue, self._since_ms, self._now_ms = queue, since_ms, now_ms
         activity = queue.activity
         activity.update(now_ms)
-        self._quiet_ms = now_ms - max(activity.acked_ms, activity.nacked_ms)
-        """The time since a consumer last settled a message."""
+        self._quiet_ms = now_ms - max(activity.acked_ms, activity.nacked_ms, since_ms)
+        """How long this leader has seen no consumer settle a message."""
+        self._grace_ms = GRACE_MS if activity.acked else FIRST_GRACE_MS
         deliveries = list(islice(table.deliveries(queue), MAX_INSPECTED))
         leases = [item for item in deliveries if item.state is LEASED]
-        self._oldest_lease = min(leases, key=attrgetter("leased_ms"), default=None)
-        tickets = [item.ticket for item in (*leases, *queue.waiters.values())]
-        identities = {ticket and (ticket.name, ticket.consumer) for ticket in tickets}
+        self._oldest_lease = min(leases, key=attrgetter("leased_ms")) if leases else None
+        identities = {
+            item.ticket and (item.ticket.name, item.ticket.consumer)
+            for item in (*leases, *queue.waiters.values())
+        }
         is_served = queue.counts[LEASED] > 0 or self._quiet_ms < min(BRIEF_MS, now_ms - since_ms)
         self.consumers = max(len(identities), len(queue.waiters), int(is_served))
         self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries), default=now_ms))
@@ -70,14 +77,14 @@ class Diagnosis:
         queue, lease = self._queue, self._oldest_lease
         if queue.counts[READY] or queue.backlog.count:
             if not self.consumers:
-                return "No consumer is receiving from this queue."
-            if lease and min(self._quiet_ms, self._now_ms - lease.leased_ms) >= QUIET_MS:
+                is_evident = not queue.activity.acked or self.stalled_ms >= GRACE_MS
+                return "No consumer is receiving from this queue." if is_evident else None
+            if lease and min(self._quiet_ms, self._now_ms - lease.leased_ms) >= self._grace_ms:
                 return f"The consumers settle nothing: {self._describe_lease(lease, 'a message')}."
-        elif queue.counts[BEHIND] and (cause := self._describe_blocked_group()):
+            return self._describe_rates()
+        if cause := self._describe_blocked_group() or self._describe_rates():
             return cause
-        if self.due_age_ms >= BRIEF_MS and (cause := self._describe_rates()):
-            return cause
-        if lease and self._now_ms - lease.leased_ms > max(QUIET_MS, queue.settings.visibility_ms):
+        if lease and self._now_ms - lease.leased_ms > max(GRACE_MS, queue.settings.visibility_ms):
             return f"A consumer is slow or hung: {self._describe_lease(lease, 'a message')}."
         return None
 
@@ -86,19 +93,20 @@ class Diagnosis:
         return f"{holder_of(lease) or 'a consumer'} has held {what} for {duration}"
 
     def _describe_blocked_group(self) -> str | None:
-        """Describe what the longest group waits for, unless that group is advancing. O(groups)."""
-        groups = filter(attrgetter("behind"), self._queue.groups.values())
-        group = max(groups, key=lambda group: len(group.behind) - group.gone, default=None)
-        if group is None or (head := group.head) is None:
-            return None
-        if head.state is DELAYED:
-            reason = "has failed, and is retried" if head.attempt else "is delayed, and is due"
-            duration = _format_duration(head.due_ms - self._now_ms)
-            return f"A group is blocked: its first message {reason} in {duration}."
-        lease = group.leased[-1] if group.is_locked(head) else head
-        if max(self._quiet_ms, self._now_ms - lease.leased_ms) < QUIET_MS:
-            return None
-        return f"A group is blocked: {self._describe_lease(lease, 'one of its messages')}."
+        """Describe the oldest group that has a due message but does not advance."""
+        groups = filter(attrgetter("behind"), islice(self._queue.groups.values(), MAX_INSPECTED))
+        for group in islice(groups, MAX_GROUPS):
+            successor = next((entry for entry in group.behind if entry.state is BEHIND), None)
+            if not (head := group.head) or not successor or successor.ready_at_ms > self._now_ms:
+                continue
+            if head.state is DELAYED:
+                reason = "has failed, and is retried" if head.attempt else "is delayed, and is due"
+                duration = _format_duration(head.due_ms - self._now_ms)
+                return f"A group is blocked: its first message {reason} in {duration}."
+            lease = group.leased[-1] if group.is_locked(head) else head
+            if lease.state is LEASED and self._now_ms - lease.leased_ms >= self._grace_ms:
+                return f"A group is blocked: {self._describe_lease(lease, 'one of its messages')}."
+        return None
 
     def _describe_rates(self) -> str | None:
         """Describe the recent traffic if the acks do not keep up with it."""
@@ -106,9 +114,10 @@ class Diagnosis:
         start = activity.window_start
         acked = activity.acked - start.acked
         duration = _format_duration(self._now_ms - max(start.at_ms, self._since_ms))
-        if (failed := activity.failed - start.failed) > acked:
+        if (failed := activity.failed - start.failed) > acked and self.due_age_ms >= BRIEF_MS:
             return f"There are more failures than acks: {failed:,} against {acked:,} in {duration}."
-        if (arrived := activity.arrived - start.arrived) > acked and self._queue.ready_count:
+        has_backlog = self._queue.ready_count and self.due_age_ms >= self._grace_ms
+        if (arrived := activity.arrived - start.arrived) > acked and has_backlog:
             return (
                 f"There are more arrivals than acks: {arrived:,} against {acked:,} in {duration}."
             )

@@ -122,6 +122,8 @@ class PartitionQueues:
         """
         queue = self.table.get_or_create_queue(meta.queue)
         queue.activity.arrived += len(bodies)
+        if queue.has_dead_letters is None:
+            queue.has_dead_letters = b'"source_id":' in (meta.provenance or b"")
         deliver_next = (
             len(bodies) == 1
             and keep_bodies

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
+from operator import attrgetter
 
 from message_queue.core.delivery.backlog import SLOT_BYTES, IndexView, WaitingBatches
 from message_queue.core.delivery.in_flight import (
@@ -143,15 +144,12 @@ class QueueTable:
         by_state, backlog = queue.counts, queue.backlog
         times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.activated) if entries]
         times += [batch.enqueued_ms for batch in self.in_flight if batch.queue == queue_name]
-        oldest = backlog.oldest()
-        if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
-            times.append(index_entry.enqueued_ms)
         return Counts(
             ready=queue.ready_count,
             in_flight=by_state[LEASED] + by_state[SETTLING] + backlog.purging,
             delayed=by_state[DELAYED],
             bytes=queue.bytes + backlog.bytes + backlog.purging_bytes,
-            oldest_ms=min(times, default=None),
+            oldest_ms=min([*times, *self._backlog_times(queue)], default=None),
             waiters=len(queue.waiters),
         )
 
@@ -159,16 +157,22 @@ class QueueTable:
         """Yield the messages of a queue that have been delivered at least once."""
         if queue.counts[LEASED]:
             yield from (batch for batch in self.in_flight if batch.queue == queue.name)
+        # Both collections contain the queue's delivered entries, so scan the shorter one.
         is_shorter = sum(queue.counts) < len(self.delivered)
         for entry in queue.entries() if is_shorter else self.delivered.values():
             if entry.queue == queue.name and entry.lsn in self.delivered:
                 yield entry
 
-    def due_times(self, queue: QueueState, deliveries: Iterable[Leased]) -> Iterator[int]:
-        """Yield the times at which `deliveries` and the first waiting messages became due."""
+    def due_times(self, queue: QueueState, deliveries: Collection[Leased]) -> Iterator[int]:
+        """Yield when the oldest of `deliveries` and the first waiting messages became due."""
         heads = [*islice(queue.arrivals, 1), *islice(queue.activated, 1), queue.ready.peek()]
-        for item in (*deliveries, *[head for head in heads if head and head.state is READY]):
+        first = [min(deliveries, key=attrgetter("enqueued_ms"))] if deliveries else []
+        for item in (*first, *[head for head in heads if head and head.state is READY]):
             yield max(item.enqueued_ms, item.ready_at_ms if type(item) is MessageEntry else 0)
+        yield from self._backlog_times(queue)
+
+    def _backlog_times(self, queue: QueueState) -> Iterator[int]:
+        """Yield the time at which the backlog's oldest message was stored, if there is one."""
         oldest = queue.backlog.oldest()
         if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
             yield index_entry.enqueued_ms

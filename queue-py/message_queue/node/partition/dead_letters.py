@@ -86,10 +86,10 @@ _REDRIVE_RESPONSE_TIMEOUT_S = 1.2
 _MAX_SKIPPED = 10_000
 """A redrive stops after it has skipped this many messages that it is not meant to move."""
 _STORED_STATUSES = (200, 201)
-_NO_SUCH_LETTER = error_response(
+_NOT_FOUND = error_response(
     404,
     "Message not found",
-    detail="No dead letter of this queue has that ID. Peek at the dead-letter queue for the IDs",
+    detail="Use the ID that a peek shows. For a dead letter, do not use the SQS ID or source ID",
 )
 _IN_FLIGHT = error_response(
     409, "Message is in flight", detail="A consumer holds or has delayed it, or it is being moved"
@@ -353,7 +353,7 @@ class DeadLetterMover:
         """Start removing one message. Return a response only if the request is rejected."""
         entry = self._find(op)
         if entry is None:
-            return error_response(404, "Message not found", detail=f"{op.queue} has no such ID")
+            return _NOT_FOUND
         if entry.state in (State.LEASED, State.SETTLING):
             return _IN_FLIGHT
         self._leader.machine.purge_message(token, entry)
@@ -370,13 +370,14 @@ class DeadLetterMover:
         )
         if not isinstance(op, RedriveMessage):
             return task
-        entry = self._find(op)
+        if (entry := self._find(op)) is None:
+            return _NOT_FOUND
         # Reading the body also loads the provenance.
-        if entry is not None and await self._leader.reader.bodies([entry]) is None:
+        if await self._leader.reader.bodies([entry]) is None:
             return error_response(503, "Message unreadable here", 1, definite=True)
-        provenance = None if entry is None else _decode_provenance(entry)
-        if entry is None or provenance is None or not task.includes(provenance.source):
-            return _NO_SUCH_LETTER
+        provenance = decode_provenance(entry.pass_through.provenance)
+        if provenance is None or not task.includes(provenance.source):
+            return _NOT_FOUND
         return replace(task, upto=0, limit=1, only=lsn_to_wire(entry.lsn))
 
     # --- Redriving --------------------------------------------------------------------------------
@@ -505,7 +506,7 @@ class DeadLetterMover:
             return False
         by_source: dict[str, list[tuple[MessageEntry, NewMessage]]] = {}
         for entry, body in zip(batch, bodies, strict=True):
-            provenance = _decode_provenance(entry)
+            provenance = decode_provenance(entry.pass_through.provenance)
             if (
                 provenance is None
                 or not task.includes(provenance.source)
@@ -613,9 +614,9 @@ def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEn
     return batch
 
 
-def _decode_provenance(entry: MessageEntry) -> Provenance | None:
+def decode_provenance(text: bytes | None) -> Provenance | None:
     """Return the provenance of a dead letter, or None if a client produced the message directly."""
     try:
-        return _provenance_decoder.decode(b"{%b}" % (entry.pass_through.provenance or b""))
+        return _provenance_decoder.decode(b"{%b}" % (text or b""))
     except msgspec.MsgspecError:
         return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from itertools import islice
 from operator import attrgetter
@@ -11,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from message_queue.api.rendering import Slice, render_message
-from message_queue.core.delivery.diagnosis import MAX_INSPECTED, QUIET_MS, Diagnosis, holder_of
+from message_queue.core.delivery.diagnosis import MAX_INSPECTED, Diagnosis, holder_of
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
 from message_queue.core.delivery.message import (
     BEHIND,
@@ -25,14 +24,7 @@ from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.ids import message_id, message_uuid, parse_id
 from message_queue.core.operations import MAX_RESPONSE_BYTES, Peek, Response
 from message_queue.node.partition.body_reader import BodyReader, Spawn
-
-_SOURCE_ID = re.compile(rb'"source_id":\s*"([\w-]+)"')
-
-
-def _source_id(provenance: bytes | None) -> str | None:
-    """Return the ID that a dead letter had in its source queue, or None for any other message."""
-    match = _SOURCE_ID.search(provenance or b"")
-    return match[1].decode() if match and parse_id(match[1].decode()) else None
+from message_queue.node.partition.dead_letters import decode_provenance
 
 
 class Inspector:
@@ -65,20 +57,20 @@ class Inspector:
             "settings": queue.settings,
         }
 
-    def explain(self, name: str) -> dict[str, object]:
-        """Return the rest of a queue's statistics, which explain its backlog."""
+    def stats(self, name: str) -> dict[str, object]:
+        """Return a queue's `counts`, and the fields that explain its backlog."""
         queue = self._get_queue(name)
         diagnosis = Diagnosis(self._table, queue, self._since_ms, self._clock())
-        if queue.has_dead_letters is None and diagnosis.stalled_ms >= QUIET_MS:
+        if queue.has_dead_letters is None and queue.ready_count and not diagnosis.consumers:
             if not self._unclassified:
                 self._spawn(self._classify())
             self._unclassified[name] = queue
-        is_parked = queue.has_dead_letters and not diagnosis.consumers
-        return {
+        awaits_redrive = queue.has_dead_letters and not diagnosis.consumers
+        return self.counts(name) | {
             "consumers": diagnosis.consumers,
             "due_age_ms": diagnosis.due_age_ms,
-            "stalled_ms": 0 if is_parked else diagnosis.stalled_ms,
-            "cause": None if is_parked else diagnosis.cause(),
+            "stalled_ms": 0 if awaits_redrive else diagnosis.stalled_ms,
+            "cause": None if awaits_redrive else diagnosis.cause(),
         }
 
     def _get_queue(self, name: str) -> QueueState:
@@ -86,7 +78,7 @@ class Inspector:
         return self._table.by_name.get(name) or QueueState(name)
 
     async def _classify(self) -> None:
-        """Find out which stalled queues hold dead letters, which normally have no consumer.
+        """Find out which inherited queues hold dead letters, which normally have no consumer.
 
         A dead-letter queue can have any name, and the settings that refer to it belong to other
         partitions. Only its messages identify it, and their provenance may be only on disk.
@@ -95,9 +87,8 @@ class Inspector:
             queue = next(iter(self._unclassified.values()))
             lsn = entry.lsn if (entry := queue.ready.peek()) else queue.backlog.oldest()
             for raw, _ in (await self._reader.read([] if lsn is None else [lsn])).values():
-                meta = decode_meta(raw)
-                source_id = _source_id(meta.provenance) if type(meta) is MessageMeta else None
-                queue.has_dead_letters = source_id is not None
+                if type(meta := decode_meta(raw)) is MessageMeta:
+                    queue.has_dead_letters = decode_provenance(meta.provenance) is not None
             del self._unclassified[queue.name]
 
     async def peek(self, op: Peek) -> Response | None:
@@ -141,8 +132,12 @@ class Inspector:
 
     def _render(self, message: Slice, details: Mapping[str, object]) -> bytes:
         partition = self._machine.partition
-        first_id = _source_id(message.pass_through.provenance) or message_id(
-            partition, message.first
+        origin = decode_provenance(message.pass_through.provenance)
+        # A dead letter keeps the SQS ID of its original, unless a restore stored an invalid one.
+        original_id = (
+            origin.source_id
+            if origin and parse_id(origin.source_id)
+            else message_id(partition, message.first)
         )
-        fields = msgspec.json.encode({"sqs_id": message_uuid(first_id), **details})
+        fields = msgspec.json.encode({"sqs_id": message_uuid(original_id), **details})
         return b"%b,%b" % (render_message(partition, message, with_receipt=False)[:-1], fields[1:])

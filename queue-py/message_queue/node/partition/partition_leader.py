@@ -721,15 +721,13 @@ class PartitionLeader:
         if not self.machine.queues.table.exists(queue):
             settings = self.machine.queues.table.settings(queue)
             return error_response(404, "No such queue", queue=queue, settings=settings)
-        stats = self.queue_stats(queue) | self.mover.redrive_stats(queue)
-        if op.with_configured:
-            stats["configured"] = self.machine.queues.table.by_name[queue].configured
+        if op.with_configured:  # The SQS API, which autoscalers poll, needs no diagnosis.
+            configured = self.machine.queues.table.by_name[queue].configured
+            stats = self.inspector.counts(queue) | {"configured": configured}
+        else:
+            stats = self.inspector.stats(queue) | self.mover.redrive_stats(queue)
         return Response(200, msgspec.json.encode(stats))
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""
         return self.machine.queues.table.queue_names()
-
-    def queue_stats(self, queue: str) -> dict[str, object]:
-        """Return a queue's statistics in the format of `GET /queues`."""
-        return self.inspector.counts(queue) | self.inspector.explain(queue)

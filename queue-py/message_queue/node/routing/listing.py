@@ -22,6 +22,7 @@ from message_queue.api.rendering import encode_json_list
 from message_queue.api.responses import format_topic
 from message_queue.core.operations import ListQueues, ListTopics, Operation, Response
 from message_queue.core.placement.ring import PARTITIONS
+from message_queue.node.partition.inspection import Inspector
 from message_queue.node.topics.fanout import Fanout
 from message_queue.step_scheduler import iter_chunks
 
@@ -58,24 +59,24 @@ class ListingLeader(Protocol):
 
     partition: int
     fanout: Fanout
+    inspector: Inspector
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""
 
-    def queue_stats(self, queue: str) -> dict[str, object]:
-        """Return a queue's statistics."""
-
 
 async def list_share(leaders: Sequence[ListingLeader], op: ListQueues | ListTopics) -> Response:
     """Return the response to a list operation, given the leaders that serve on this node."""
-    items = await encode_json_list(item for leader in leaders for item in _describe(leader, op))
+    # Each partition gets its own chunks, because the diagnosis of a busy queue takes milliseconds.
+    lists = [await encode_json_list(_describe(leader, op)) for leader in leaders]
+    items = b",".join(text[1:-1] for text in lists if text != b"[]")
     partitions = msgspec.json.encode([leader.partition for leader in leaders])
-    return Response(200, b'{"partitions":%b,"items":%b}' % (partitions, items))
+    return Response(200, b'{"partitions":%b,"items":[%b]}' % (partitions, items))
 
 
 def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[object]:
     if isinstance(op, ListQueues):
-        return map(leader.queue_stats, leader.queue_names())
+        return map(leader.inspector.stats, leader.queue_names())
     topics = leader.fanout.topics
     return (
         format_topic(topics.describe(topic, queues=op.queues))
