@@ -220,12 +220,12 @@ class OverviewHandler:
             overview.cpu_ms += (thread_time() - cpu_start_s) * 1000
             await asyncio.sleep(0)
             cpu_start_s = thread_time()
+        self._update_rates(counters)
         if query.explain:
             full_stats = self._explain(queue.queue for queue in overview.queues)
             rows = {name: self._summarize(stats) for name, stats in full_stats.items()}
             overview.queues = [rows.get(queue.queue, queue) for queue in overview.queues]
             overview.add_stalled(row for name, row in rows.items() if scope.covers(name))
-        self._update_rates(counters)
         return overview
 
     def _summarize(self, stats: dict[str, Any]) -> QueueSummary:
@@ -248,7 +248,7 @@ class OverviewHandler:
         )
 
     def _update_rates(self, counters: dict[str, tuple[int, ...]]) -> None:
-        """Compute the rates since the previous sample, for use in the next response."""
+        """Compute the rates since the previous sample. The next request sorts by them."""
         now_s = monotonic()
         elapsed_s = now_s - self._sampled_at_s
         if elapsed_s < MIN_RATE_INTERVAL_S:

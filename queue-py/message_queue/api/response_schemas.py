@@ -94,7 +94,8 @@ class PeekedMessage(_Message, forbid_unknown_fields=True, kw_only=True):
     """A message without a lease.
 
     Attributes:
-        sqs_id: The `MessageId` in the SQS API. A dead letter keeps that of its original. Example:
+        sqs_id: The `MessageId` in the SQS API. A dead letter keeps that of its original. As on
+            AWS, it differs from the ID that an SNS publisher receives. Example:
             "6f1c20b0-5e10-41a2-8b3c-4d0004000001"
         consumer: For a leased message, the holder's `X-Consumer` header or else its address, or
             null if neither is known. The Python client sends its host and process ID. Example:

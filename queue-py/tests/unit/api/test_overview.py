@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from message_queue.api.access import Access
 from message_queue.api.overview import Overview, OverviewHandler
@@ -45,6 +46,11 @@ def queue_stats(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
 
 async def get_overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: str) -> Overview:
     """Return the response of a node named "a" to `GET /overview` with this query string."""
+    handler = OverviewHandler("a", lambda: local_stats, lambda _: {}, peers, Access())
+    return await call_handler(handler, query)
+
+
+async def call_handler(handler: OverviewHandler, query: str) -> Overview:
     bodies: list[bytes] = []
     request = Request(
         "GET",
@@ -56,7 +62,7 @@ async def get_overview(local_stats: list[dict[str, Any]], peers: FakePeers, quer
         "",
         lambda status, headers, content_type, body: bodies.append(body),
     )
-    await OverviewHandler("a", lambda: local_stats, lambda _: {}, peers, Access()).answer(request)
+    await handler.answer(request)
     return msgspec.json.decode(bodies[0], type=Overview)
 
 
@@ -77,3 +83,14 @@ async def test_overview_merges_and_sorts_queues_of_all_nodes() -> None:
     assert oldest.queues[0].queue == "Jobs of b"
     # Each queue has one message in flight besides its ready ones. The peer has 1,002 in total.
     assert (oldest.matching, oldest.messages) == (252, sum(range(250)) + 250 + 1002)
+
+
+async def test_second_explained_overview_has_rates(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("message_queue.api.overview.monotonic", iter([10, 20]).__next__)
+    stats = queue_stats("jobs", 1, 5) | {"cause": None}
+    peers = FakePeers(Overview([]))
+    handler = OverviewHandler("a", lambda: [stats], lambda _: {"jobs": stats}, peers, Access())
+    for rate in (None, 3):
+        overview = await call_handler(handler, "here=true&explain=true")
+        assert overview.queues[0].acked_per_s == rate
+        stats["acked"] += 30
