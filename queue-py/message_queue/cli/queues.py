@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import permutations
 from typing import Any
 
@@ -30,7 +31,7 @@ REDRIVE_STALL_S = 5.0
 PURGE_WAIT_S = 60.0
 """How long a node may need to remove a large queue's messages."""
 MAX_PREVIEW_CHARS = 60
-_DETAILS = ("group_id", "consumer", "held_ms", "source", "nack_reason", "sqs_id")
+_DETAILS = ("group_id", "consumer", "held_ms", "source", "deliveries", "nack_reason", "sqs_id")
 """The columns that `peek` shows if a message has them."""
 _SETTINGS = ("visibility_ms", "max_deliveries", "dead_letter", "retention_ms", "max_length")
 
@@ -270,17 +271,12 @@ def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, 
     terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
 
 
-async def _warn_if_missing(url: tuple[str, ...], token: Token | None, queue: str) -> None:
-    """Warn about a name that may be mistyped.
-
-    A scheduled command must not fail for it, because a restart forgets empty, unconfigured queues.
-    """
-    try:
-        await admin_client.request(
+async def _find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:
+    """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
+    with suppress(admin_client.RejectedError):
+        return await admin_client.request(
             url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
         )
-    except admin_client.RejectedError as error:
-        terminal.echo(terminal.escape(f"Warning: {queue}: {error}"), error=True)
 
 
 @main.command(short_help="Move dead letters back to their queue.")
@@ -315,8 +311,8 @@ def redrive(
     body = {"max": limit} if message_id is None else {"id": message_id}
     row = call(url, token, "POST", path_of("queues", queue, "redrive"), body=body)
     total = row["remaining"] + row["messages"]
-    if not total:
-        commands.run_or_exit(_warn_if_missing(url, token, queue))
+    if not total and not commands.run_or_exit(_find_queue(url, token, row["queue"])):
+        call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     last_progress_s = time.monotonic()
     with progress.bar("Redriving") as update_progress:
         while row["status"] == "redriving" and time.monotonic() < last_progress_s + REDRIVE_STALL_S:

@@ -249,13 +249,12 @@ async def test_dead_letters_can_be_handled_one_by_one(cluster: Cluster) -> None:
     assert await bodies(cluster, "single.dead") == ["m2"]
 
 
-async def test_redrive_warns_about_a_missing_queue_but_succeeds(cluster: Cluster) -> None:
-    """A restart forgets an empty, unconfigured queue, which must not fail a scheduled redrive."""
+async def test_redrive_fails_only_if_neither_queue_exists(cluster: Cluster) -> None:
     result = await run(cluster, "redrive", "mistyped")
-    assert (result.exit_code, "No such queue" in result.stderr) == (0, True)
-    await rows(cluster, "create", "healthy")
-    result = await run(cluster, "redrive", "healthy")
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert (result.exit_code, "No such queue" in result.output) == (1, True)
+    for created, name in (("healthy", "healthy"), ("forgotten.dead", "forgotten")):
+        await rows(cluster, "create", created)
+        assert (await rows(cluster, "redrive", name))[0]["moved"] == 0
 
 
 async def test_slow_redrive_ignores_the_letters_of_other_sources(
