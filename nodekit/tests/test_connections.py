@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import socket
+import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -131,6 +132,30 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
         assert one.links.missing == {}
         assert (one.up[0].is_outgoing, two.up[0].is_outgoing) == (True, False)
     assert len(one.down) == len(two.down) == 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Other systems may discard input at a reset.")
+async def test_peer_that_stalls_during_a_shutdown_reads_the_announcement(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connections, "HEARTBEAT_INTERVAL_S", 3_600)
+    monkeypatch.setattr(connections, "HEARTBEATS_PER_REPORT", 1)
+    one, two = Peer("one"), Peer("two")
+    async with pair(one, two):
+        await wait_until(lambda: one.up and two.up and two.up[0].stream.has_echoed)
+        link = two.up[0]
+        link.send(TextMessage("last"))  # Once this has arrived, `one` has no unread input.
+        await wait_until(lambda: one.received)
+        assert link.stream.transport is not None
+        link.stream.transport.pause_reading()
+        one.up[0].stream.send_heartbeat()  # The attempt to echo it will fail.
+        one.links.announce_stop()
+        await one.links.stop()
+        link.stream.has_echoed = False
+        link._end_interval()  # After a stall, the event loop can run its timers before it reads.
+        link.stream.transport.resume_reading()
+        await wait_until(lambda: two.down)
+        assert two.links.restart.expects_absence("one")
 
 
 async def test_send_now_keeps_the_order_and_the_size_limits() -> None:

@@ -20,9 +20,10 @@ from testkit.preload import DATA_SETS
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 DOWNTIME_S = STARTUP_GRACE_S + 1.5  # A crash causes all of its warnings within this time.
-# An overloaded machine causes real outages, which the nodes must log. A warning that the restart
-# itself causes appears again in the next attempt.
-MAX_ATTEMPTS = 4
+# An overloaded machine causes real outages, which the nodes must log. A restart is repeated only
+# if a node has reported a pause or a slow disk.
+OVERLOAD_WARNING = re.compile(r"this node did not run for|The disk that holds .* is hung or slow")
+MAX_ATTEMPTS = 3
 
 
 class Pair(CLUSTER_TYPES["secure"]):
@@ -91,7 +92,8 @@ async def test_restarts_log_no_warning_but_a_crash_does(
                 for _ in range(MAX_ATTEMPTS):
                     main = await nodes.find_main()  # An attempt can change the roles.
                     indexes = {"main": main, "other": nodes.next_after(main), "witness": WITNESS}
-                    if not (warnings := await restart(nodes, indexes[role])):
+                    warnings = await restart(nodes, indexes[role])
+                    if not any(map(OVERLOAD_WARNING.search, warnings)):
                         break
                 assert not warnings, "\n".join(warnings)
         crash_warnings = watch_warnings(nodes)

@@ -157,12 +157,13 @@ async def serve(config: Config, listening_socket: socket.socket, locks: ExitStac
             node.engine.start(node.writer, node.links, restored.unapplied, restored.effects)
             node.start_background_tasks()
             http_server, listener = await listen(node, listening_socket)
-            health_log = HealthLog(
-                node.health.not_ready_reason,
-                node.health.readiness_warnings,
-                node.health.is_expected,
-            )
-            with closing(health_log):
+            with closing(
+                HealthLog(
+                    node.health.not_ready_reason,
+                    node.health.readiness_warnings,
+                    node.health.is_expected,
+                )
+            ):
                 await outcome.wait(stop)
             if not outcome.has_failed.is_set():
                 node.links.announce_stop()
@@ -171,7 +172,7 @@ async def serve(config: Config, listening_socket: socket.socket, locks: ExitStac
             has_stopped = await shut_down(node, http_server, listener)
         if not (has_stopped and await close_files(node, database, outcome, stop, locks)):
             break
-        del node, database, restored, http_server, listener, health_log  # Free the caches.
+        del node, database, restored, http_server, listener  # Free the caches.
 
     faults = [*outcome.faults, *filter(None, [outcome.damage])]
     for fault in faults:
