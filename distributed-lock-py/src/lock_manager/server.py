@@ -48,6 +48,7 @@ from lock_manager.vendor.nodekit.observability.health_log import HealthLog
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 from lock_manager.vendor.nodekit.system import process, remedies, systemd
+from lock_manager.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -310,7 +311,7 @@ class _Server:
     async def _wait_for_end(self, node: LockNode) -> int | None:
         with closing(HealthLog(node.monitor.not_ready_reason, node.monitor.warnings)):
             stop_task = asyncio.ensure_future(self._stop_event.wait())
-            stalls_task = asyncio.create_task(node.monitor.watch_stalls())
+            stalls_task = start_restarting("stall detection", node.monitor.watch_stalls)
             await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
             stalls_task.cancel()
             stop_task.cancel()

@@ -1,13 +1,16 @@
 """Tests of the metric `stalled_seconds`, with real nodes and clients in virtual time."""
 
 import asyncio
+import math
 from contextlib import suppress
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
 from lock_manager.client import LockClient, LockTimeout
 from lock_manager.node import stalls
+from lock_manager.vendor.nodekit.system import tasks
 from lock_support.simulated_service import simulate_service
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -61,8 +64,24 @@ def test_stall_survives_timeouts_and_a_failover_until_the_release(tmp_path, opti
 def test_unlimited_wait_for_an_ordinary_lock_is_stalled(tmp_path):
     async def main(service):
         for _ in range(2):
-            await start_client(service, lambda client: client.lock("a", wait=float("inf")))
+            await start_client(service, lambda client: client.lock("a", wait=math.inf))
         await asyncio.sleep(20)
+        assert list(stalled(service)) == ["a"]
+
+    simulate_service(tmp_path, Random(0), main)
+
+
+def test_sampling_resumes_after_an_error(tmp_path):
+    async def main(service):
+        with (
+            patch.object(stalls.StallDetector, "sample", side_effect=KeyError),
+            patch.object(tasks, "log") as log,  # A logged traceback would fail the simulation.
+        ):
+            await asyncio.sleep(1.5)
+        log.exception.assert_called()
+        for _ in range(2):
+            await start_client(service, lambda client: client.lock("a", wait=60))
+        await asyncio.sleep(25)
         assert list(stalled(service)) == ["a"]
 
     simulate_service(tmp_path, Random(0), main)
@@ -73,6 +92,7 @@ def test_standbys_and_advancing_queues_are_not_stalled(tmp_path):
         await start_client(service, lambda client: client.lock("pool", **SEMAPHORE))
         for _ in range(4):
             await start_client(service, lambda client: client.campaign("unlimited"))
+            await start_client(service, lambda client: client.campaign("explicit", wait=math.inf))
             await start_client(service, lambda client: client.campaign("polled", "me", wait=5))
             await start_client(service, lambda client: client.lock("busy", wait=60), hold_s=8)
             await start_client(service, lambda client: client.lock("pool", **SEMAPHORE), hold_s=8)

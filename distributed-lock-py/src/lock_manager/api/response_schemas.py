@@ -297,7 +297,8 @@ class NodeStatus(msgspec.Struct):
             Example: "The node has lost its data and is being repaired: copying the leader's log"
         disk_warnings: The current problems of the node's disk.
             Example: ["The disk that holds data/node1 is full"]
-        stalled_seconds: The metric of that name, which followers also report here.
+        stalled_seconds: How long clients have kept waiting behind the same holder, by lock name.
+            Unlike in `/metrics`, followers report it too.
             Example: {"jobs": 95}
     """
 

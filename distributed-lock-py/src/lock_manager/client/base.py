@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -223,7 +224,7 @@ class BaseClient(ABC, Generic[L]):
         Returns:
             A `Lock`, which is not acquired yet.
         """
-        wait_ms = specs.STANDBY_WAIT_MS if wait is None else DEFAULT_WAIT_MS
+        wait_ms = specs.STANDBY_WAIT_MS if wait in (None, math.inf) else DEFAULT_WAIT_MS
         return self.lock(name, value=value, ttl=ttl, wait=wait, wait_ms=wait_ms, owner=owner)
 
     @abstractmethod

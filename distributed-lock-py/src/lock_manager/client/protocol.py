@@ -29,8 +29,8 @@ from lock_manager.vendor.nodekit.client.errors import WaitElapsedError
 from lock_manager.vendor.nodekit.client.numbering import NumberedRequest, RequestNumbering
 
 MAX_WAIT_MS = 86_400_000  # The server's limit. A longer wait consists of several requests.
-# The cluster does not report a request with the longest wait as stalled (see `node/stalls.py`), so
-# only standbys send it.
+# The cluster treats a request with `MAX_WAIT_MS` as an election's standby, and never reports it as
+# stalled (see `node/stalls.py`). All other requests therefore use a shorter wait.
 _MAX_ORDINARY_WAIT_MS = 23 * 3_600_000
 WATCH_WAIT_MS = 30_000
 # A proxy may pass probes to another node, so only an overdue poll reveals a frozen one.

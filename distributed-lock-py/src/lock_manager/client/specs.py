@@ -26,7 +26,8 @@ class _DefaultWait(int):
 
 
 DEFAULT_WAIT_MS: int = _DefaultWait(10_000)
-STANDBY_WAIT_MS = float("inf")  # The wait of `campaign`, which is recognized by its identity.
+# The unlimited wait of `campaign`. It is compared with `is`, so it must not be `math.inf` itself.
+STANDBY_WAIT_MS = float("inf")
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -38,7 +39,7 @@ class Options(msgspec.Struct, frozen=True):
         ttl_ms: The duration of the lease, or None for no lease.
         reentrant: Whether the request may share an enclosing hold of the same caller.
         fields: The corresponding fields of `POST /acquire`, except for the wait.
-        is_standby: Whether the caller is a candidate, which expects the holder to stay.
+        is_standby: Whether the caller campaigns in an election, so that a long wait is normal.
     """
 
     wait_ms: int | None

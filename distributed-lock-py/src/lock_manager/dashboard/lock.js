@@ -14,7 +14,8 @@ const MAX_EDGES = 200;
 const DEADLOCK_HIGHLIGHT_MS = 60_000;
 const NODES_RELOAD_MS = 900;
 const MIN_LOCKS_RELOAD_MS = 450;
-const STALLS_RELOAD_MS = 2000;
+const MIN_STALLS_RELOAD_MS = 2000;
+const MAX_STALLS_RELOAD_MS = 20_000;
 const MAX_NAMED_HOLDERS = 3;
 
 let nodes = [];
@@ -60,7 +61,9 @@ const stallsLoader = new Loader(async () => {
   const durations = Object.entries(findLeader(nodes)?.status.stalled_seconds ?? {}).sort(([, a], [, b]) => b - a);
   const stalledLocks = await Promise.all(durations.map(async ([name, seconds]) => ({ ...(await loadLock(name)), seconds })));
   stalls = stalledLocks.filter(({ holders }) => holders.length > 0);
-  return STALLS_RELOAD_MS;
+  // The responses list every holder and waiter, so wait 1 ms for each of them.
+  const clientCount = stalls.reduce((sum, { holders, waiters }) => sum + holders.length + waiters.length, 0);
+  return Math.min(Math.max(MIN_STALLS_RELOAD_MS, clientCount), MAX_STALLS_RELOAD_MS);
 });
 
 const locksLoader = new Loader(async (isWanted) => {

@@ -17,9 +17,9 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import Lock, Waiter
 
 SAMPLE_INTERVAL_S = 1.0
-MAX_SAMPLED_WAITS = 1_000  # A sample covers the oldest waits.
+MAX_SAMPLED_LOCKS = 1_000  # A sample covers the locks with the oldest waiters.
 MAX_GAP_MS = 120_000  # A stall ends if the lock has had no waiter for this long.
-STANDBY_WAIT_MS = 84_600_000  # 23.5 hours.
+MIN_STANDBY_WAIT_MS = 84_600_000  # 23.5 hours. See `_is_standby`.
 # Each reported name becomes a Prometheus series. One wait of the default 10 s creates none.
 MIN_REPORTED_MS = 15_000
 MAX_REPORTED_LOCKS = 5
@@ -47,13 +47,17 @@ class StallDetector:
             and _blocking_token(locks[name]) == stall.token
             and now_ms - stall.last_ms <= MAX_GAP_MS
         }
-        names = (
-            request.lock_name
+        contended_names = {
+            request.lock_name: None
             for waiter in machine.table.waiters.values()
-            if not _is_standby(machine, waiter)
             for request in waiter.lock_requests
+        }
+        names = (
+            name
+            for name in contended_names
+            if not all(_is_standby(machine, entry.waiter) for entry in locks[name].queue_entries())
         )
-        for name in dict.fromkeys(islice(names, MAX_SAMPLED_WAITS)):
+        for name in islice(names, MAX_SAMPLED_LOCKS):
             if token := _blocking_token(locks[name]):
                 first_ms = self._stalls[name].first_ms if name in self._stalls else now_ms
                 self._stalls[name] = _Stall(token, first_ms, now_ms)
@@ -76,14 +80,18 @@ def _is_standby(machine: LockMachine, waiter: Waiter) -> bool:
     need a new log format, and would make the standbys of older clients look stalled.
     """
     wait_ms = machine.tickets[next(iter(waiter.tickets))].due_ms - waiter.since_ms
-    return wait_ms >= STANDBY_WAIT_MS or bool(waiter.options and waiter.options.value)
+    return wait_ms >= MIN_STANDBY_WAIT_MS or bool(waiter.options and waiter.options.value)
 
 
 def _blocking_token(lock: Lock) -> int:
     """Return a fencing token that changes when the waiters advance, or 0 if there is no holder.
 
-    A semaphore advances with every grant. A plain lock advances only when its oldest hold ends,
-    because one hung reader blocks all writers while other readers come and go.
+    A semaphore advances with every grant, so its newest hold counts. For a plain lock, the oldest
+    hold counts, because one hung reader blocks all writers while other readers come and go.
     """
-    tokens = (hold.token for hold in lock.iter_holds() if not hold.is_reservation)
-    return max(tokens, default=0) if lock.limit else next(tokens, 0)
+    holds = (
+        reversed(lock.holders.values())
+        if lock.limit and isinstance(lock.holders, dict)
+        else lock.iter_holds()
+    )
+    return next((hold.token for hold in holds if not hold.is_reservation), 0)

@@ -127,5 +127,6 @@ def _end_leadership(state: RaftState, reason: str) -> None:
     for read_round in leader_state.rounds:
         state.reads_rejected.extend(read_round.read_ids)
     state.leader_state = None
-    is_transfer = leader_state.transfer_target is not None
-    state.notifications.append(SteppedDown(state.term, reason, is_transfer))
+    state.notifications.append(
+        SteppedDown(state.term, reason, is_transfer=leader_state.transfer_target is not None)
+    )
