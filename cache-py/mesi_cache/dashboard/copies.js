@@ -27,6 +27,7 @@ export class Copies {
   #memberSignature = ""; // The members' IDs and epochs, used to detect restarts.
   #invalidations = []; // Most recent first: {key, by, from, at}
   #opened = null; // {key, entry, read, error}. `read` is the last response to GET /read.
+  #loadDurationMs = 0;
   #reloadTimer = 0;
   #searchTimer = 0;
   #lastRequestId = 0;
@@ -38,9 +39,11 @@ export class Copies {
   /** Fetch the first 100 keys that match the search text. */
   async load() {
     const requestId = ++this.#lastRequestId;
+    const startedMs = performance.now();
     const response = await this.#live.request(`copies?search=${encodeURIComponent(this.#searchText)}`);
     if (requestId !== this.#lastRequestId) return; // A newer search has superseded this one.
     this.#rows = new Map(response.keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
+    this.#loadDurationMs = performance.now() - startedMs;
     this.#total = response.total;
     this.#answeredIds = response.answered;
     this.#isLoaded = true;
@@ -75,7 +78,7 @@ export class Copies {
     this.#reloadTimer ||= setTimeout(async () => {
       this.#reloadTimer = 0;
       if (this.#live.state === "live") await this.load().catch(() => {}); // The event stream reports connection errors.
-    }, Math.max(RELOAD_MS, this.#total / 10)); // Every node scans its lines, so wait 1 ms per 10 keys.
+    }, Math.max(RELOAD_MS, 10 * this.#loadDurationMs)); // Every node scans all of its lines, however few keys match.
   }
 
   /** Return the row of a key, creating it if the key matches the search and is in the visible range. */
