@@ -58,7 +58,7 @@ def node(acks: int | None, name: str = "node1", **fields: int) -> dict[str, obje
 
 
 async def test_rates_are_true_or_unknown(page: Page) -> None:
-    cases = {
+    cases: dict[str, tuple[list[object], list[int | None]]] = {
         "restart": ([(2, node(3)), (3, node(13))], [None, 10]),
         "failover": ([(2, node(900, epoch=2)), (3, node(910, epoch=2))], [None, 10]),
         "new node": (
