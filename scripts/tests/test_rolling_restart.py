@@ -99,3 +99,5 @@ async def test_restarts_log_no_warning_but_a_crash_does(
         crash_warnings = watch_warnings(nodes)
         nodes.kill(main)
         await until(crash_warnings, "a warning about the crash")
+        if service == "queue":  # This warning also covers a node that is restarted within seconds.
+            await until(lambda: "stopped responding" in str(crash_warnings()), "the early warning")

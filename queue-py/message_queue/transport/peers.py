@@ -173,10 +173,9 @@ class PeerTransport(Generic[M]):
         link = self._links.outgoing.get(position)
         return link is not None and link.version < version
 
-    @property
-    def expected_to_respond(self) -> set[int]:
-        """The connected positions, except for a peer that is shutting down."""
-        return {each for each in self.connected if not self._links.restart.expects_absence(each)}
+    def is_restarting(self, position: int) -> bool:
+        """Return whether a peer has announced its shutdown and is not overdue."""
+        return self._links.restart.expects_absence(position)
 
     def describe_rejection(self) -> str | None:
         """Return the address and the reason of a peer that rejects this node, if there is one."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Set
+from collections.abc import Callable, Set
+from itertools import filterfalse
 
 from message_queue.config import Config
 from message_queue.core.placement.membership import nodes
@@ -39,11 +40,11 @@ class PeerTable:
         self.ids[position] = node_id
         self.addresses[position] = address
 
-    def update_silent(self, silent: frozenset[int], connected: Set[int]) -> bool:
+    def update_silent(self, silent: frozenset[int], is_restarting: Callable[[int], bool]) -> bool:
         """Replace the set of silent peers. Log the new ones, and return whether there are any."""
         newly_silent = silent - self.silent
-        # A closed link is normal during a restart. The transport warns if it stays closed.
-        for position in sorted(newly_silent & connected):
+        # The transport warns about a restarting peer that does not return.
+        for position in filterfalse(is_restarting, sorted(newly_silent)):
             log.warning(
                 "%s has stopped responding",
                 self.ids.get(position, position),

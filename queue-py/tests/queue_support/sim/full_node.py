@@ -64,9 +64,8 @@ class SimTransport:
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)
 
-    @property
-    def expected_to_respond(self) -> set[int]:
-        return set(self.connected)
+    def is_restarting(self, _position: int) -> bool:
+        return False
 
     def is_older(self, _position: int, _version: int) -> bool:
         return False

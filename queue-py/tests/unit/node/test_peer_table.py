@@ -5,8 +5,8 @@ import pytest
 from message_queue.node.routing.peer_table import PeerTable
 
 
-def test_only_a_silent_peer_with_an_open_link_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_silent_peer_is_logged_unless_it_is_restarting(caplog: pytest.LogCaptureFixture) -> None:
     table = PeerTable({1: "restarting", 2: "frozen"}, {})
-    assert table.update_silent(frozenset({1}), connected={2})
-    assert table.update_silent(frozenset({1, 2}), connected={2})
+    assert table.update_silent(frozenset({1}), is_restarting=lambda peer: peer == 1)
+    assert table.update_silent(frozenset({1, 2}), is_restarting=lambda peer: peer == 1)
     assert caplog.messages == ["frozen has stopped responding"]
