@@ -580,7 +580,8 @@ class QueueNode:
     def _handle_silence(self) -> None:
         """Release the requests that depend on a silent peer or on a lost leader lease."""
         silent_peers = self.replicator.reachability.silent
-        if self.peers.update_silent(silent_peers, self.links.is_restarting):
+        has_changed = silent_peers != self.peers.silent
+        if has_changed and self.peers.update_silent(silent_peers, self.links.is_restarting):
             self._ticks.speed_up(monotonic_ms())
         if silent_peers:
             self.router.abandon_silent_peers()
