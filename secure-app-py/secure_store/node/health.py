@@ -150,14 +150,17 @@ class Health:
 
     def is_expected(self, problem: str) -> bool:
         """Return whether a planned restart explains a text in `/readyz` or a replication event."""
-        peer, witness = self._engine.links, self._engine.witness_link
+        # Other events, such as "repairing", can occur before the engine has received its links.
+        engine, witness = self._engine, self._engine.witness_link
         if problem in ("failover", "went_alone"):
-            return peer.expects_absence()
+            return engine.links.expects_absence()
         if witness is not None and problem.startswith(("failover_unready", CANNOT_FAIL_OVER)):
-            return (peer.is_restart_in_progress() and witness.is_connected) or (
-                witness.is_restart_in_progress() and self._engine.state.session is not None
+            return (engine.links.is_restart_in_progress() and witness.is_connected) or (
+                witness.is_restart_in_progress() and engine.state.session is not None
             )
-        return problem in ("apart", *status.RESTART_EFFECTS) and peer.is_restart_in_progress()
+        return (
+            problem in ("apart", *status.RESTART_EFFECTS) and engine.links.is_restart_in_progress()
+        )
 
     def replication(self) -> dict[str, object]:
         """Return the body of `GET /replication`."""
