@@ -386,9 +386,10 @@ async def test_set_aside_database_can_be_salvaged_if_the_peer_is_lost(pair: Simu
     b.kill()
     flip_bit_in_last_frame(b)
     pair.a.node.engine.links.dial(None)  # The primary proves its data, but sends none.
-    b.start()
-    await pair.until(lambda: b.has_logged("repairing: "))
-    pair.a.erase()
+    with mock.patch.object(pair.a.node.engine.links, "send"):  # The nodes may connect again.
+        b.start()
+        await pair.until(lambda: b.has_logged("repairing: "))
+        pair.a.erase()
     assert "being repaired" in pair.run_command(b, "backup", "--out=backup").stderr
     flags = f"--data_dir={b.directory / 'damaged-1'}", "--id=b", "--master_key_file=master.key"
     assert run_command(b.files, "backup", "--out=backup", *flags).returncode == 0
