@@ -228,6 +228,31 @@ async def test_handshake_failure_is_logged_on_both_sides(
     assert all(reason in line for line in warnings)
 
 
+@pytest.mark.parametrize(
+    ("server_name", "is_ready", "reason"),
+    [
+        ("message-queue", True, "service mismatch: a lock-manager node cannot connect to a mess"),
+        ("mesi-cache", False, "service mismatch: a lock-manager node cannot connect to a mesi"),
+        ("nginx", True, "another program may have this port"),
+        ("lock_manager", True, "another program may have this port"),
+        ("lock_manager", False, "the peer is not ready"),
+    ],
+)
+async def test_server_without_the_link_path_is_identified_by_its_header(
+    server_name: str, is_ready: bool, reason: str
+) -> None:
+    links = Peer("one", service="lock_manager").links
+    async with serving(Api(server_name, [], Counters()), name=server_name) as (server, port):
+        if not is_ready:
+            server.serve_not_ready("starting")
+        links.connect({"two": f"http://127.0.0.1:{port}"})
+        await wait_until(lambda: links.missing["two"].cause is not Cause.NOT_DIALED)
+        text = links.missing["two"].text
+        await links.stop()
+    assert reason in text
+    assert ("0.4.0" in text) == ("another program" in reason)
+
+
 @pytest.mark.parametrize("is_initiator_outdated", [True, False])
 async def test_node_of_0_4_0_is_rejected_with_both_remedies(
     is_initiator_outdated: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

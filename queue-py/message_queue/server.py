@@ -269,7 +269,13 @@ def _list_peer_urls(node: QueueNode) -> dict[str, str]:
 
 
 def _log_start(config: Config) -> None:
-    log.info("listening on %s://%s", config.scheme, config.addr, extra={"event": "listening"})
+    log.info(
+        "listening on %s://%s (message-queue %s)",
+        config.scheme,
+        config.addr,
+        __version__,
+        extra={"event": "listening"},
+    )
     for warning in config.token_warnings(config.addr):
         log.warning("%s", warning)
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
+from secure_store import __version__
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.app import SecureApi
 from secure_store.api.reference.openapi import define_route
@@ -319,7 +320,12 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
     )
     await http_server.listen(listening_socket, None, listener.accept)
     process.tune_garbage_collector()
-    log.info("listening on https://%s", config.addr, extra={"event": "listening"})
+    log.info(
+        "listening on https://%s (secure-store %s)",
+        config.addr,
+        __version__,
+        extra={"event": "listening"},
+    )
     return http_server, listener
 
 

@@ -330,7 +330,12 @@ class _Server:
     def _log_addresses(self) -> None:
         config = self._config
         url = f"{config.scheme}://{config.http_addr}"
-        log.info("serving clients on %s", url, extra={"event": "listening"})
+        log.info(
+            "serving clients on %s (lock-manager %s)",
+            url,
+            __version__,
+            extra={"event": "listening"},
+        )
         log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
         hosts = self._raft_socket.getsockname()[0], self._http_socket.getsockname()[0]
         for warning in address_warnings(config, *hosts):

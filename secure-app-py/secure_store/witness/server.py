@@ -16,6 +16,7 @@ from functools import partial
 
 import msgspec
 
+from secure_store import __version__
 from secure_store.core.replication import witness
 from secure_store.core.replication.safety import check_witness_record
 from secure_store.core.replication.witness import (
@@ -285,7 +286,12 @@ async def serve(
             readyz=server.readyz,
             fallback_error=_not_a_node_error,
         )
-        log.info("listening on https://%s", config.addr, extra={"event": "listening"})
+        log.info(
+            "listening on https://%s (secure-store witness %s)",
+            config.addr,
+            __version__,
+            extra={"event": "listening"},
+        )
         if relay_socket is not None:
             await relay.start(relay_socket)
             log.info("relaying https://%s to the primary", config.relay_addr)

@@ -66,7 +66,7 @@ async def send_join_request(
         responses.put_nowait(JoinResponse(reason=reason))
 
     async def diagnose(_url: str, error: Exception) -> None:
-        if isinstance(error, UpgradeError):
+        if isinstance(error, UpgradeError) and not error.is_other_service:
             fail(_NO_JOIN_ROUTE)
 
     links: JoinLinks = PeerLinks(
