@@ -157,8 +157,9 @@ def command_output(argv: list[str]) -> str:
     # ps formats times for the caller's locale and time zone, but start times must be comparable.
     env = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}
     try:
+        # Windows' tools print localized text in the OEM code page, which is not Python's default.
         result = subprocess.run(  # noqa: S603 - callers pass fixed commands
-            argv, capture_output=True, text=True, timeout=10, check=False, env=env
+            argv, capture_output=True, errors="replace", timeout=10, check=False, env=env
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""

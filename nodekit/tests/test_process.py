@@ -6,6 +6,7 @@ import errno
 import json
 import logging
 import socket
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
@@ -13,12 +14,14 @@ from unittest import mock
 import msgspec
 import pytest
 
+from nodekit.cli import supervisor
 from nodekit.config.addresses import Address
 from nodekit.config.settings import ConfigError
 from nodekit.observability import logs
 from nodekit.observability.metrics import Latency, format_prometheus
 from nodekit.system import process
 from nodekit.system.data_dir import DamagedIdentityError, DataDir, stored_identity
+from nodekit.system.process_control import command_output
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -87,6 +90,43 @@ def test_bind_error_names_flag_and_address() -> None:
             process.bind(address, "--addr")
     with pytest.raises(ConfigError, match="--addr: cannot"):
         process.bind(Address("192.0.2.1", 1), "--addr")
+
+
+@pytest.mark.parametrize(
+    ("host", "resolved", "bound"),
+    [
+        ("localhost", ["::1", "127.0.0.1"], "127.0.0.1"),
+        ("localhost", ["127.0.0.1", "::1"], "127.0.0.1"),
+        ("localhost", ["::1"], "::1"),
+        ("node1.example", ["::1", "127.0.0.1"], "::1"),
+    ],
+)
+def test_bind_prefers_ipv4_only_for_localhost(host: str, resolved: list[str], bound: str) -> None:
+    results = [socket.getaddrinfo(ip, 8000, type=socket.SOCK_STREAM)[0] for ip in resolved]
+    with (
+        mock.patch("socket.getaddrinfo", return_value=results),
+        mock.patch("socket.socket") as new_socket,  # The machine may have no IPv6.
+    ):
+        process.bind(Address(host, 8000), "--addr")
+    assert new_socket.return_value.bind.call_args.args[0][:2] == (bound, 8000)
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_tool_output_in_another_code_page_is_read() -> None:
+    # The byte 0x81 is "ü" in code page 850, and is invalid in UTF-8 and in code page 1252.
+    script = r"import sys; sys.stdout.buffer.write(b'f\x81r 127.0.0.1:8000')"
+    assert command_output([sys.executable, "-c", script]).split()[1] == "127.0.0.1:8000"
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_process_table_with_localized_dates_is_read() -> None:
+    script = r"import sys; sys.stdout.buffer.write(b'1 0 S Mo  1 M\x81r 12:00:00 2027')"
+    popen = subprocess.Popen
+    with mock.patch("subprocess.Popen") as start:
+        start.side_effect = lambda _, **options: popen([sys.executable, "-c", script], **options)
+        assert list(supervisor._run_ps()) == [1]
 
 
 def test_config_error_prints_one_line_and_exits_with_2(capsys: pytest.CaptureFixture[str]) -> None:
