@@ -75,6 +75,7 @@ async def test_shows_nodes_locks_waits_and_deadlock(visitor: Visitor, cluster: L
 
     rejected = await acquire(cluster, leader, "ann", "customers", wait_ms=60_000)
     assert rejected.json["status"] == "deadlock"
+    await expect(page.get_by_role("alert")).to_contain_text("Deadlock detected")
     await expect(page.get_by_role("alert")).to_contain_text("ann requested customers")
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     await page.get_by_role("button", name="orders").click()

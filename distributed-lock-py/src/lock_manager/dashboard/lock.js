@@ -130,7 +130,7 @@ const EVENT_FORMATTERS = {
   leader: ({ leader_id: leader, term }) => (leader ? `${leader} is the leader in term ${term}` : `This node knows of no leader in term ${term}`),
   expired: ({ lock_name: lock, client_id: client, reason }) =>
     (reason === "lease" ? `The lease of ${client} on ${lock} expired` : `Reclaimed ${lock}: the grant never reached ${client}`),
-  deadlock: ({ cycle, locks: requested }) => `Deadlock prevented: ${cycle[0]} requested ${requested.join(", ")}`,
+  deadlock: ({ cycle, locks: requested }) => `Deadlock detected: ${cycle[0]} requested ${requested.join(", ")}`,
   forced: ({ lock_name: lock, client_id: client, reason }) => `Force-released ${lock} from ${client ?? "all holders"}: ${reason}`,
 };
 
@@ -311,7 +311,7 @@ function Waits() {
         ${edges.truncated && html`<span class="soft">Incomplete: drawn from the first ${MAX_EDGES} waits, starting with the oldest</span>`}
       </div>
       ${deadlock && html`<p class="bad" role="alert">
-        Deadlock prevented at ${formatTime(deadlock.at)}: ${deadlock.cycle[0]} requested ${deadlock.locks.join(", ")} and would have waited for
+        Deadlock detected at ${formatTime(deadlock.at)}: ${deadlock.cycle[0]} requested ${deadlock.locks.join(", ")} and would have waited for
         ${" "}${[...deadlock.cycle.slice(1), deadlock.cycle[0]].join(", which waits for ")}.
       </p>`}
       ${waitGraph(edges.edges, deadlock)}

@@ -158,7 +158,7 @@ def describe_reply(command: Command | None, reply: Reply | Queued) -> str | None
         case LeaseLost(lost):
             return f"{', '.join(lost)}: the lease was lost"
         case Deadlock(cycle):
-            return f"deadlock prevented: {' waits for '.join((*cycle, cycle[0]))}"
+            return f"deadlock detected: {' waits for '.join((*cycle, cycle[0]))}"
         case _:
             return None
 
