@@ -45,6 +45,8 @@ class Leases:
         self._table = table
         self._dispatcher = dispatcher
         self._purges = purges
+        self.on_expiry: Callable[[MessageEntry, int], None] = lambda *_: None
+        """An observer of expired leases. It receives the first message and the message count."""
 
     # Acks, nacks, extensions
 
@@ -313,6 +315,7 @@ class Leases:
 
     def expire(self, queue: QueueState, entry: MessageEntry, now_ms: int) -> None:
         """Requeue or dead-letter an entry whose lease has expired."""
+        self.on_expiry(entry, 1)
         if queue.expire_lease(entry):
             self._table.begin_removal(queue, entry, EXHAUSTED)
         else:
@@ -322,7 +325,9 @@ class Leases:
         """Requeue or dead-letter the messages of a batch whose lease has expired."""
         queue = self._table.by_name[batch.queue]
         returned: list[MessageEntry] = []
-        for entry in self._table.dissolve_batch(batch):
+        entries = self._table.dissolve_batch(batch)
+        self.on_expiry(entries[0], len(entries))
+        for entry in entries:
             if queue.expire_lease(entry):
                 self._table.begin_removal(queue, entry, EXHAUSTED)
             else:

@@ -39,7 +39,11 @@ from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
 from message_queue.core.delivery.inbox import NoSpace, TopicInbox
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, TOPIC_LOG_PREFIX
+from message_queue.core.delivery.message import (
+    MIN_PREFETCH_LEASE_MS,
+    TOPIC_LOG_PREFIX,
+    MessageEntry,
+)
 from message_queue.core.delivery.results import (
     NoSuchTopic,
     Result,
@@ -185,6 +189,7 @@ class PartitionLeader:
         self, machine: PartitionMachine, store: Store, node: LeadingNode, metrics: Metrics
     ) -> None:
         self.machine = machine
+        machine.queues.leases.on_expiry = self._log_expiry
         self.partition = machine.partition
         self.batches: deque[int] = deque()
         """The last sequence number of each batch that is proposed but not yet committed."""
@@ -540,6 +545,14 @@ class PartitionLeader:
             return None
         self.process_output()
         return Delivered(self._render_delivery(op, slices), partial(self._release, spans))
+
+    def _log_expiry(self, first: MessageEntry, count: int) -> None:
+        if _activity_log.admit():
+            first_id = message_id(self.partition, self.machine.tags.tagged(first.lsn))
+            _activity_log.write(
+                f"queue {first.queue}: lease expired for {describe_messages(first_id, count)}, "
+                f"attempt {first.attempt}"
+            )
 
     def _render_delivery(self, op: Consume, slices: list[Slice]) -> Response:
         count, receipt = 0, ""
