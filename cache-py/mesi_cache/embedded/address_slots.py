@@ -96,7 +96,9 @@ def _prepare_slots(slots: Sequence[Config]) -> list[Config]:
 
 async def _open(slot: Config) -> MemberResources:
     """Open `slot` in a thread. If the caller is canceled, close the slot once it has opened."""
-    opening = asyncio.ensure_future(asyncio.to_thread(_open_resources, slot))
+    # A slot that is in use is normal, but Sentry reports every task that ends with an exception.
+    # The opening is therefore a plain future.
+    opening = asyncio.get_running_loop().run_in_executor(None, _open_resources, slot)
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:

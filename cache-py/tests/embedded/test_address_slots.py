@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -45,6 +46,25 @@ async def increment_all(caller: Worker, expected: int) -> None:
     """Increment all keys concurrently, and assert that each reaches `expected`."""
     increments = [caller.call(caller.cache.incr(key)) for key in KEYS]
     assert await asyncio.gather(*increments) == [expected] * len(KEYS)
+
+
+def test_slot_in_use_fails_no_task(workers: Workers) -> None:
+    """Sentry's `AsyncioIntegration` reports each task that ends with an exception."""
+    tasks: list[asyncio.Task[object]] = []
+
+    def create_task(loop: Any, coroutine: Any, **options: Any) -> asyncio.Task[object]:
+        tasks.append(asyncio.Task(coroutine, loop=loop, **options))
+        return tasks[-1]
+
+    async def main(loop: StreamLoop) -> None:
+        await workers.start(new_node(), "one")
+        loop.set_task_factory(create_task)
+        await workers.start(new_node(), "two")
+        finished = [task for task in tasks if task.done() and not task.cancelled()]
+        assert finished
+        assert [task.exception() for task in finished if task.exception()] == []
+
+    workers.run(main, seed=1)
 
 
 def test_single_worker_stands_in_and_releases_slots(workers: Workers) -> None:
