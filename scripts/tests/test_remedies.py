@@ -7,7 +7,8 @@ import shutil
 import sys
 import threading
 from contextlib import chdir
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
 from unittest import mock
 
 import pytest
@@ -305,10 +306,11 @@ def clear_warning_about_a_loss(terminal):
 
         do_HEAD = do_GET
 
-    origin = terminal.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), EmptyOrigin))
+    origin = terminal.enter_context(ThreadingTCPServer(("127.0.0.1", 0), EmptyOrigin))
+    origin.daemon_threads = True
     threading.Thread(target=origin.serve_forever).start()
     terminal.callback(origin.shutdown)
-    store = f"http://127.0.0.1:{origin.server_port}"
+    store = f"http://127.0.0.1:{origin.server_address[1]}"
     terminal.size = 2
     terminal.use_cluster(store=store)
     terminal.delete(0)

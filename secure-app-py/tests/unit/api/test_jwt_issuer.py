@@ -103,3 +103,9 @@ async def test_issuer_must_have_a_trusted_certificate_for_its_host(tmp_path, mon
                 await load_keys(config)
         assert issuer.requests == []
         assert (await load_keys(IssuerConfig(jwks_url=url, ca_pem=ca_pem))).keys
+
+
+def test_fake_issuer_starts_without_a_reverse_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("socket.getfqdn")
+    with running_issuer() as issuer:
+        assert issuer.url.startswith("http://127.0.0.1:")
