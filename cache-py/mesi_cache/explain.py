@@ -37,7 +37,7 @@ _REASONS = {
     "ttl_reached": "the value is about to expire",
     "lost": "the home restarted",
     "give_up": "the request was abandoned",
-    "data_dead": "invalidated before the grant arrived",
+    "data_dead": "the grant was already revoked or expired, or carried no value",
 }
 
 
