@@ -13,7 +13,7 @@ from scripts.tests.sandbox import ROOT
 
 SHELL_LANGUAGES = ("sh", "bash")
 # Commands that are skipped because the tests provide their own directory and environment.
-_SETUP_COMMANDS = ("cd ", "pip ", "python -m venv ")
+_SETUP_COMMANDS = ("cd ", "pip ", "python -m venv ", "python3 -m venv ", ". .venv/bin/activate")
 _HEADING_OR_BLOCK = re.compile(
     r"^##? (?P<heading>[^\n]*)$|^ *```(?P<language>\w*)\n(?P<code>.*?)^ *```$",
     re.MULTILINE | re.DOTALL,
@@ -36,7 +36,11 @@ def all_pages() -> list[str]:
     pages = list(ROOT.glob("*.md"))
     for directory in ROOT.iterdir():
         if directory.is_dir() and not directory.name.startswith("."):
-            pages += directory.rglob("*.md")
+            pages += (
+                page
+                for page in directory.rglob("*.md")
+                if ".venv" not in page.relative_to(ROOT).parts
+            )
     return sorted(page.relative_to(ROOT).as_posix() for page in pages)
 
 
@@ -78,17 +82,22 @@ def shell_commands(page: str, heading: str = "") -> list[tuple[str, str]]:
 
     The expected response is the JSON shown in a comment below the command, or "" if there is none.
     """
-    commands = []
-    for block in _shell_blocks(page, heading):
-        # A line continues after a backslash or after the opening bracket of a JSON array.
-        joined = block.replace("\\\n", "").replace("[\n", "[")
-        for line in map(str.strip, joined.splitlines()):
-            if response := re.match(r"#\s+(?:\d{3} )?(\{.*\})", line):
-                commands[-1] = commands[-1][0], response[1]
-            # A bare `pytest` would run this suite recursively. test_plain_pytest.py covers it.
-            elif line not in ("", "pytest") and not line.startswith(("#", *_SETUP_COMMANDS)):
-                commands.append((line, ""))
+    commands = parse_commands("".join(_shell_blocks(page, heading)))
     assert commands, f"no commands in {page} {heading}"
+    return commands
+
+
+def parse_commands(text: str) -> list[tuple[str, str]]:
+    """Return the commands and expected responses in the text of a shell block."""
+    commands: list[tuple[str, str]] = []
+    # A line continues after a backslash or after the opening bracket of a JSON array.
+    joined = text.replace("\\\n", "").replace("[\n", "[")
+    for line in map(str.strip, joined.splitlines()):
+        if response := re.match(r"#\s+(?:\d{3} )?(\{.*\})", line):
+            commands[-1] = commands[-1][0], response[1]
+        # A bare `pytest` would run this suite recursively. test_plain_pytest.py covers it.
+        elif line not in ("", "pytest") and not line.startswith(("#", *_SETUP_COMMANDS)):
+            commands.append((line, ""))
     return commands
 
 

@@ -19,10 +19,12 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 # A service's own manual assumes port 8000, but the test runs all four services together.
 _PORT_OFFSETS = {"distributed-lock-py": 0, "queue-py": 100, "cache-py": 200, "secure-app-py": 300}
 _RUNNER = Path(__file__).with_name("run_blocks.ps1")
-# This script replaces `python` and `pip`. It records its arguments and does nothing else.
+# This script replaces `python` and `pip`. It records its arguments. For `-m venv`, it also copies
+# itself to where Windows has the environment's interpreter.
 _RECORDER = """#!/bin/sh
 for argument in "${0##*/}" "$@"; do echo "$argument"; done >>"$RECORDED_CALLS"
 echo >>"$RECORDED_CALLS"
+if [ "$1 $2" = "-m venv" ]; then mkdir -p "$3/Scripts" && cp "$0" "$3/Scripts/python"; fi
 """
 
 
@@ -47,21 +49,27 @@ class PowerShellBlock:
 
     def python_calls(self, port_base: int) -> list[list[str]]:
         """Return the arguments of each `python` and `pip` command, as bash would split them."""
-        lines = self.with_ports(port_base).splitlines()
+        lines = self.with_ports(port_base).replace(".venv\\Scripts\\", "").splitlines()
         return [shlex.split(line) for line in lines if line.startswith(("python ", "pip "))]
 
 
 def collect_blocks() -> list[PowerShellBlock]:
     """Return the distinct blocks for PowerShell or for both shells.
 
+    The requests in the services' READMEs are left out, because they need a new cluster.
     Blocks that stop the clusters come last, because the others need running nodes.
     """
     blocks: dict[str, PowerShellBlock] = {}
     for page in all_pages():
         for block in code_blocks(page):
-            if block.language == "powershell" or _is_for_both_shells(block):
+            is_powershell = block.language == "powershell" and not _has_readme_requests(block)
+            if is_powershell or _is_for_both_shells(block):
                 blocks.setdefault(block.text, PowerShellBlock(f"{page}:{block.line}", block.text))
     return sorted(blocks.values(), key=lambda block: "stop.ps1" in block.text)
+
+
+def _has_readme_requests(block: CodeBlock) -> bool:
+    return block.page.endswith("-py/README.md") and "127.0.0.1:" in block.text
 
 
 def _is_for_both_shells(block: CodeBlock) -> bool:

@@ -2,7 +2,8 @@
 
 This module scans the test files for calls whose arguments are a literal page name and heading, such
 as `run_examples("README.md", "Run")`. To cover a new block, add a test with such a call. PowerShell
-blocks need none, because test_powershell.py runs all of them.
+blocks need none, because test_powershell.py runs them. The exceptions are the requests in the
+services' READMEs, which test_service_readmes.py runs in both shells with `run_section`.
 """
 
 import ast
@@ -18,6 +19,7 @@ from scripts.tests.sandbox import ROOT
 LANGUAGES_BY_FUNCTION = {
     **dict.fromkeys(("run_examples", "shell_commands", "shell_lines"), SHELL_LANGUAGES),
     **dict.fromkeys(("python_program", "code_blocks"), ("python",)),
+    "run_section": (*SHELL_LANGUAGES, "powershell"),
 }
 DATA_LANGUAGES = ("", "text", "json", "toml", "yaml", "hcl", "mermaid")
 LOOKS_LIKE_COMMAND = re.compile(
@@ -30,6 +32,9 @@ TESTED_ELSEWHERE = {
     ("distributed-lock-py/docs/http.md", "A complete election"): "test_lock_manuals.py",
     ("distributed-lock-py/docs/owners.md", ""): "the lock manager's test_manual_patterns.py",
     ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
+    ("distributed-lock-py/README.md", "Run the tests"): "test_plain_pytest.py",
+    ("queue-py/README.md", "Run the tests"): "test_plain_pytest.py",
+    ("cache-py/README.md", "Run the tests"): "test_plain_pytest.py",
     ("secure-app-py/README.md", "Run the tests"): "test_plain_pytest.py",
 }
 
@@ -61,8 +66,8 @@ def unreferenced_blocks(references) -> list[CodeBlock]:
     def is_unreferenced(block: CodeBlock) -> bool:
         if block.language in DATA_LANGUAGES:
             return bool(LOOKS_LIKE_COMMAND.search(block.text))
-        if block.language == "powershell":
-            return block.text not in powershell_texts
+        if block.language == "powershell" and block.text in powershell_texts:
+            return False
         sections = enclosing_sections(block)
         return not any((*section, block.language) in references for section in sections)
 

@@ -129,13 +129,10 @@ def test_powershell_examples_in_manuals(
     pages = [block.location.partition(":")[0] for block in blocks]
     assert {"docs/running.md", "docs/windows.md"} <= set(pages)
     for service in ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py"):
-        assert pages.count(f"{service}/README.md") == 2  # The start commands and the requests.
+        assert pages.count(f"{service}/README.md") == 2  # The installation and the start.
     for block in blocks:
         result = results[block.location]
         assert result["error"] is None, (block.location, result)
-        # Without -UseBasicParsing, Windows PowerShell prompts for confirmation.
-        request_count = block.text.count("Invoke-WebRequest")
-        assert block.text.count("-UseBasicParsing") == request_count, block.location
         for response in block.expected_responses:
             assert response in result["output"], (block.location, response, result["output"])
     assert "PS> Invoke-WebRequest" in str(results)

@@ -1,10 +1,12 @@
-"""Static checks of the PowerShell scripts, which also run where PowerShell is not installed."""
+"""Static checks of the PowerShell scripts and examples, which need no installed PowerShell."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from scripts.tests.manual_pages import all_pages, code_blocks
 from scripts.tests.sandbox import SCRIPTS
 
 pytestmark = pytest.mark.full
@@ -42,3 +44,15 @@ def test_grammar_detects_syntax_errors(source: str) -> None:
 def test_script_is_ascii(path: Path) -> None:
     """Windows PowerShell 5.1 decodes a file without a byte order mark with the system code page."""
     assert path.read_bytes().isascii()
+
+
+def test_examples_avoid_what_windows_powershell_rejects() -> None:
+    for block in (block for page in all_pages() for block in code_blocks(page)):
+        # The default execution policy blocks this script.
+        assert "Activate.ps1" not in block.text, block
+        if block.language == "powershell":
+            # Version 5.1 has no pipeline chain operators, and its `curl` is an alias.
+            assert not re.search(r"&&|\|\||\bcurl ", block.text), block
+            # Without -UseBasicParsing, it prompts for confirmation.
+            request_count = block.text.count("Invoke-WebRequest")
+            assert block.text.count("-UseBasicParsing") == request_count, block

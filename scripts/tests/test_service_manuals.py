@@ -36,7 +36,8 @@ CURL_AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
 
 async def test_lock_readme(tmp_path):
     with ManualRunner("lock", tmp_path) as runner:
-        await runner.run_examples("distributed-lock-py/README.md")
+        await runner.run_examples("distributed-lock-py/README.md", "Run")
+        await runner.run_examples("distributed-lock-py/README.md", "First locks")
         for node in runner.nodes.values():
             await node.wait_log("granted to klien-A, fencing token 1")
             await node.wait_log("kunci-raft: released by klien-A")
@@ -54,7 +55,8 @@ async def test_lock_readme(tmp_path):
 
 async def test_queue_readme_clients_and_tokens(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
-        await runner.run_examples("queue-py/README.md")
+        await runner.run_examples("queue-py/README.md", "Run it")
+        await runner.run_examples("queue-py/README.md", "First messages")
         logs = "".join(log.read_text() for log in tmp_path.glob("node?.log"))
         for verb in ("stored", "delivered", "acknowledged"):
             assert f"{verb} {runner.replacements['b-400-1-cdf8']}" in logs
@@ -123,7 +125,8 @@ async def test_queue_membership_changes(tmp_path):
 
 async def test_cache_readme_and_membership_changes(tmp_path):
     with SessionRunner("cache", tmp_path) as runner:
-        await runner.run_examples("cache-py/README.md")
+        await runner.run_examples("cache-py/README.md", "Run it")
+        await runner.run_examples("cache-py/README.md", "Reads, writes and invalidation")
         await runner.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
         await runner.nodes["nodeA"].wait_log("WRITE key=nama-kota done version=2")
         await runner.nodes["nodeB"].wait_log("READ key=nama-kota miss state=S")
@@ -158,7 +161,8 @@ async def test_store_readme_with_openssl_certificate(tmp_path):
         for step in (create_certificate, *start_commands):
             await runner.run(*step)
         await wait_for_replica(runner, "https://127.0.0.1:8000")
-        await runner.run_examples("secure-app-py/README.md", "First values")
+        await runner.run_examples("secure-app-py/README.md", "Roles (RBAC)")
+        await runner.run_examples("secure-app-py/README.md", "Replication")
         for name, node in runner.nodes.items():
             await node.wait_log("kunci1 has version 1")
             log = (tmp_path / f"{name}.log").read_text()
