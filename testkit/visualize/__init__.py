@@ -7,10 +7,19 @@ are displayed in its `tests/sim/view.py`. code_trace.py adds the code that decid
 """
 
 from testkit.visualize.code_trace import observer, trace_code
-from testkit.visualize.recording import Box, Identity, Message, Recording, Row, format_fields
+from testkit.visualize.recording import (
+    Box,
+    Figure,
+    Identity,
+    Message,
+    Recording,
+    Row,
+    format_fields,
+)
 
 __all__ = [
     "Box",
+    "Figure",
     "Identity",
     "Message",
     "Recording",

@@ -1,9 +1,11 @@
-// Viewer for a recording (see recording.py). For the current frame, it draws a space-time diagram,
-// a table of the nodes' state, a description of the event and its code. It then dispatches the
-// event "frameshown". stories.js or the playground supplies the recording.
+// Viewer for a recording (see recording.py). For the current frame, it draws a space-time diagram
+// or a figure, a table of the nodes' state, a description of the event and its code. It then
+// dispatches the event "frameshown". stories.js or the playground supplies the recording.
 
 const EVENT_DELAY_MS = 1100; // How long playback shows an event.
 const CAPTION_DELAY_MS = 5000; // How long playback shows a new caption.
+// For each kind of figure, the function that returns its size, its description and its elements.
+const FIGURES = { "wait-for": createWaitGraph, ring: createRing };
 
 let recording;
 let current = 0; // Index of the frame on screen.
@@ -27,10 +29,30 @@ function drawTable(frame) {
       ...recording.columns.map((column) => createCell(column, row[column], previousRows[name]?.[column])),
     );
   const headings = ["", ...recording.columns].map((text) => html("th", { scope: "col" }, text));
-  byId("table").replaceChildren(
-    html("tr", {}, ...headings),
-    ...Object.entries(frame.rows).map(createRow),
-  );
+  const rows = [html("tr", {}, ...headings), ...Object.entries(frame.rows).map(createRow)];
+  dispatchEvent(new CustomEvent("rowscreated", { detail: rows })); // The playground adds its buttons.
+  patchChildren(byId("table"), rows);
+}
+
+function drawFigure(frame) {
+  const create = FIGURES[frame.figure?.kind];
+  byId("figure").toggleAttribute("hidden", !create);
+  byId("message-legend").hidden = Boolean(create);
+  if (!create) return;
+  const { width, height, description, elements } = create(frame);
+  populate(byId("figure"), { viewBox: `0 0 ${width} ${height}`, "aria-label": description }, []);
+  byId("figure").replaceChildren(...elements);
+}
+
+// Describe the messages of some arrows. A message to several nodes takes only one line.
+function describeArrows(arrows) {
+  const groups = new Map();
+  for (const { message } of arrows) {
+    const key = describe({ ...message, target: "" });
+    const earlier = groups.get(key);
+    groups.set(key, earlier ? { ...message, target: `${earlier.target}, ${message.target}` } : message);
+  }
+  return [...groups.values()].map(describe);
 }
 
 function drawDescription(frame) {
@@ -40,8 +62,8 @@ function drawDescription(frame) {
   const sent = recording.arrows.filter((arrow) => arrow.sent === current && arrow.ended !== current);
   byId("notes").replaceChildren(
     ...frame.notes.map((note) => html("li", {}, note)),
-    ...sent.map((arrow) => html("li", { class: "muted" }, `sent: ${describe(arrow.message)}`)),
-    ...lost.map((arrow) => html("li", { class: "lost" }, `lost: ${describe(arrow.message)}`)),
+    ...describeArrows(sent).map((text) => html("li", { class: "muted" }, `sent: ${text}`)),
+    ...describeArrows(lost).map((text) => html("li", { class: "lost" }, `lost: ${text}`)),
   );
   const hasPassed = current === recording.frames.length - 1 && !recording.failure;
   byId("verdict").textContent = hasPassed ? recording.verdict : "";
@@ -54,6 +76,7 @@ function showFrame(index) {
   byId("slider").value = current;
   drawDescription(recording.frames[current]);
   drawTable(recording.frames[current]);
+  drawFigure(recording.frames[current]);
   drawDiagram(recording, current);
   drawCode(recording.frames[current].code, recording.sources);
   dispatchEvent(new Event("frameshown"));
@@ -107,7 +130,7 @@ const keyActions = {
 
 addEventListener("keydown", (event) => {
   const hasModifier = event.altKey || event.ctrlKey || event.metaKey;
-  const needsKeys = event.target.matches("select, pre");
+  const needsKeys = event.target.matches("select, pre, input:not(#slider)");
   if (!recording || needsKeys || hasModifier || !keyActions[event.key]) return;
   event.preventDefault();
   keyActions[event.key]();

@@ -23,7 +23,16 @@ _EXPORTED_FIELDS = (
     "sources",
 )
 _HERE = Path(__file__).parent
-_VIEWER_ASSETS = ("page.css", "elements.js", "diagram.js", "code.js", "page.js")
+_VIEWER_ASSETS = (
+    "page.css",
+    "figures.css",
+    "elements.js",
+    "diagram.js",
+    "wait_graph.js",
+    "ring.js",
+    "code.js",
+    "page.js",
+)
 
 
 def render(recordings: Sequence[Recording]) -> str:

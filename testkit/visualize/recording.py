@@ -33,6 +33,8 @@ class Box:
 Cell = str | tuple[Box, ...]  # A table cell contains either plain text or a row of boxes.
 Row = Mapping[str, Cell]
 """The state of one node, by column. The first column also labels the node's lane in the diagram."""
+Figure = Mapping[str, object]
+"""The data of a drawing. Its "kind" selects the script that draws it, such as ring.js."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +125,7 @@ class Frame:
     notes: tuple[str, ...]
     rows: Mapping[str, Row]
     code: Code | None = None
+    figure: Figure | None = None
 
 
 @dataclass(slots=True)
@@ -148,6 +151,7 @@ class Recording:
     client_messages: list[tuple[int, Message]] = field(default_factory=list)
     sources: dict[str, Source] = field(default_factory=dict)  # The functions that frames refer to.
     tracer: Tracer | None = None  # Set while the code is traced.
+    figure: Figure | None = None  # The drawing of the current state, which each new frame receives.
     _in_flight_arrows: dict[Hashable, Arrow] = field(default_factory=dict)
     _notes: list[str] = field(default_factory=list)
     _caption: str = ""
@@ -243,7 +247,7 @@ class Recording:
             self.is_truncated = True
             return
         code = self.tracer.finish_step(kind) if self.tracer else None
-        self.frames.append(Frame(self._caption, event, clock, notes, rows, code))
+        self.frames.append(Frame(self._caption, event, clock, notes, rows, code, self.figure))
 
     @property
     def arrows_in_flight(self) -> list[Arrow]:

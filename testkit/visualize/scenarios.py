@@ -2,7 +2,8 @@
 
 This module implements `--step` and `--html` for each service's scenario runner,
 tests/scenarios/run.py. The `show.py` next to the runner must define `record(scenario, recording)`,
-which plays one scenario and returns the reason for its failure, if any.
+which plays one scenario and returns the reason for its failure, if any. A scenario with a
+`subject`, such as "ring", is not about the service's cluster, and is played by `show_SUBJECT.py`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,13 @@ def record(runner_dir: Path, scenario: Scenario, args: argparse.Namespace) -> Re
     title, source = scenario.get("title", scenario["id"]), scenario.get("source", "")
     recording = options.new_recording(args, str(title), str(source))
     recording.name = str(scenario["id"])
-    play = load(str(runner_dir / "show.py")).record
+    players = {file.stem.removeprefix("show_"): file for file in runner_dir.glob("show_*.py")}
+    subject = scenario.get("subject")
+    if subject not in (None, *players):
+        available = ", ".join(sorted(players)) or "none"
+        recording.failure = f"at step 0: unknown subject {subject!r}; available: {available}"
+        return recording
+    play = load(str(runner_dir / "show.py" if subject is None else players[subject])).record
     try:
         with options.tracing(args, recording):
             recording.failure = play(scenario, recording) or ""

@@ -58,7 +58,8 @@ def step_through(recording: Recording) -> bool:
     When stdin reaches end of file, the remaining frames are printed without prompting.
     """
     _print_escaped(recording.title, recording.source, *textwrap.wrap(recording.legend, WIDTH))
-    _print_escaped("* marks a node that changed. Items in (parentheses) are not committed yet.")
+    meaning = "are not committed yet" if recording.arrows else "stand for dashed boxes"
+    _print_escaped(f"* marks a node that changed. Items in (parentheses) {meaning}.")
     frames, columns = recording.frames, recording.columns
     index, interactive, skipping = 0, True, False
     while index < len(frames):
