@@ -2,5 +2,5 @@
 
 The state is a scenario, which the page keeps. Each click appends a step to it, and going back
 removes one. server.py receives the steps, and session.py plays them on the service's scenario
-runner. Each service lists its steps in tests/scenarios/controls.py, as described in protocol.py.
+runner. Each service lists its steps in tests/scenarios/controls*.py, as described in protocol.py.
 """

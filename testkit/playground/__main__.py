@@ -1,4 +1,4 @@
-"""Serve the playground, in which you drive the four protocols by clicking in a browser."""
+"""Serve the playground, in which you drive the protocols by clicking in a browser."""
 
 from __future__ import annotations
 

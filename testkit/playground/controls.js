@@ -1,199 +1,121 @@
-// The playground's buttons. The page keeps the clicked steps and the server's update for each of them
-// (see session.py). The viewer shows the updates as one recording.
+// Shows the run of the selected playground in the viewer, and handles the buttons for the whole run.
 
-const MAX_LISTED_MESSAGES = 50;
-const MAX_EARLIER_NOTES = 8;
-const REPLAY_DELAY_MS = 400;
-
-const runs = {}; // For each service, its `steps` and its `updates`. The first update is the setup.
-let service;
-let tasks = Promise.resolve();
-let taskCount = 0;
-let replayTimer;
-
-const latestUpdate = () => runs[service].updates.at(-1);
-const showsLatestFrame = () => current === recording.frames.length - 1;
-const findControls = (group, ...nodes) =>
-  latestUpdate().controls.filter(
-    (control) => showsLatestFrame() && control.group === group && deepEqual(control.nodes, nodes),
-  );
+const MAX_EARLIER_NOTES = 30;
+const MAX_EARLIER_FRAMES = 400; // How far back those notes are collected.
 
 function showStatus(text, isError = false) {
-  byId("status").textContent = text;
+  if (byId("status").textContent !== text) byId("status").textContent = text;
   byId("status").classList.toggle("error", isError);
 }
 
-// Run a task after all earlier ones, so that quick clicks are neither lost nor reordered.
-function enqueue(task) {
-  const count = (change) => document.querySelector("main").setAttribute("aria-busy", (taskCount += change) > 0);
-  count(1);
-  tasks = tasks
-    .then(task)
-    .catch((error) => showStatus(error.message, true))
-    .finally(() => count(-1));
-}
-
-async function fetchUpdate(name, steps) {
-  const response = await fetch(`play/${name}`, { method: "POST", body: JSON.stringify(steps) }).catch(() => {
-    throw new Error("The playground's server does not respond. Start it again, and repeat the click.");
-  });
-  if (!response.ok) throw new Error(await response.text());
-  return response.json();
-}
-
-async function appendStep(step) {
-  clearTimeout(replayTimer);
-  const { steps, updates } = runs[service];
-  updates.push(await fetchUpdate(service, [...steps, step]));
-  steps.push(step);
-}
-
-function keepSteps(count) {
-  runs[service].steps.length = count;
-  runs[service].updates.length = count + 1;
-  showRun();
-  // A cluster cannot run backward, so let the server replay the steps before the next click.
-  clearTimeout(replayTimer);
-  replayTimer = setTimeout(() => {
-    fetchUpdate(service, runs[service].steps).catch((error) => showStatus(error.message, true));
-  }, REPLAY_DELAY_MS);
-}
-
-// Play the step of a control. An earlier click may still be pending, so the control is looked up
-// again. Without `nodes`, the first control with the label is used.
-function activate({ label, nodes }) {
-  enqueue(async () => {
-    const control = latestUpdate().controls.find(
-      (other) => other.label === label && (!nodes || deepEqual(other.nodes, nodes)),
-    );
-    if (!control) return;
-    await appendStep(control.step);
-    showRun();
-  });
-}
-
-function showRun() {
-  const { steps, updates } = runs[service];
-  const { legend, failure, in_flight } = latestUpdate();
-  const frames = updates.flatMap((update) => update.frames);
+function showRun(frameIndex = Infinity) {
+  const { has_network, can_play } = pageData[playground];
   const focusedLabel = document.activeElement.getAttribute("aria-label");
-  sessionStorage.setItem(service, JSON.stringify(steps));
-  showRecording(
-    {
-      title: `Playground: ${pageData[service].title}`,
-      legend,
-      failure,
-      verdict: failure && `FAILED ${failure}`,
-      frames,
-      columns: [...new Set(frames.flatMap((frame) => Object.values(frame.rows).flatMap(Object.keys)))],
-      arrows: [...updates.flatMap((update) => update.ended_arrows), ...in_flight],
-      sources: Object.assign({}, ...updates.map((update) => update.sources)),
-    },
-    Infinity,
-  );
-  // The buttons have been replaced, so return the keyboard focus to the one that was pressed.
+  byId("network").hidden = !has_network;
+  byId("diagram").toggleAttribute("hidden", !has_network);
+  byId("clock-controls").hidden = !can_play;
+  showRecording(assembleRecording(), frameIndex);
+  // If the button that was pressed has been replaced, return the keyboard focus to its successor.
   if (focusedLabel) document.querySelector(`[aria-label="${CSS.escape(focusedLabel)}"]`)?.focus({ preventScroll: true });
+}
+
+// Show what changes with time alone. While Play runs, this is called between the events too.
+function showProgress() {
+  const { steps } = runs[playground];
+  const frame = recording.frames[current];
+  const figure = showsLatestFrame() ? latestUpdate().figure : frame.figure;
+  const timers = figure?.kind === "timers" ? figure : null;
+  sessionStorage.setItem(playground, JSON.stringify(steps));
   for (const id of ["undo", "reset", "save"]) byId(id).disabled = !steps.length;
-  for (const link of byId("protocols").children) link.setAttribute("aria-current", link.hash === `#${service}`);
+  if (pageData[playground].has_network) drawMap(frame, listInFlight(), timers);
+  byId("time").textContent = timers ? `${timers.now_ms} ms` : "";
+  drawClockControls();
+  showStatus(describeStatus());
 }
 
-function createButton(control, text = control.label) {
-  const label = control.nodes?.length ? `${text}: ${control.nodes.join(" to ")}` : text;
-  const button = html("button", { "aria-label": label }, text);
-  button.disabled = !showsLatestFrame() || !latestUpdate().controls.some((other) => other.label === control.label);
-  button.onclick = () => activate(control);
-  return button;
-}
+const listInFlight = () =>
+  recording.arrows
+    .filter(({ sent, ended }) => sent <= current && (ended === null || ended > current))
+    .sort((a, b) => a.sent - b.sent);
 
-function drawButtons() {
-  const timeControls = runs[service].updates[0].controls.filter(({ group }) => group === "cluster");
-  byId("cluster-controls").replaceChildren(
-    populate(createButton({ label: "Deliver" }, "Deliver next"), { class: "primary" }, []),
-    createButton({ label: "Drop" }, "Drop next"),
-    createButton({ label: "Deliver all" }),
-    ...timeControls.map((control) => createButton(control)),
-  );
-  const [headings, ...rows] = byId("table").rows;
-  headings.append(html("td", {}));
-  for (const row of rows) {
-    const controls = latestUpdate().controls.filter(({ nodes }) => deepEqual(nodes, [row.cells[0].textContent]));
-    row.append(html("td", { class: "actions" }, ...controls.map((control) => createButton(control))));
-  }
-}
-
-// List the messages, oldest first. Only the oldest one on each link has buttons.
-function drawMessages(inFlight) {
-  const seenLinks = new Set();
-  const items = inFlight.slice(0, MAX_LISTED_MESSAGES).map(({ message: { source, target, kind, detail } }) => {
-    const link = `${source} → ${target}`;
-    const controls = seenLinks.has(link) ? [] : findControls("message", source, target);
-    seenLinks.add(link);
-    const text = html("div", { title: detail }, html("b", {}, kind), html("small", { class: "muted" }, link));
-    return html("li", {}, text, ...controls.map((control) => createButton(control)));
-  });
-  byId("message-count").textContent = `Messages in flight: ${inFlight.length}`;
-  byId("messages").replaceChildren(...items);
-}
-
-// One click can cause many events. Add the notes of the earlier ones, such as a client's response.
+// One click can cause many events. List the notes of the earlier ones, such as a client's response.
 function drawEarlierNotes() {
-  const notes = latestUpdate().frames.slice(0, -1).flatMap((frame) => frame.notes);
-  const items = notes.slice(-MAX_EARLIER_NOTES).reverse().map((note) => html("li", {}, `earlier: ${note}`));
-  byId("notes").append(...items);
+  const frames = showsLatestFrame() ? latestUpdate().frames.slice(-MAX_EARLIER_FRAMES, -1) : [];
+  const notes = frames.flatMap((frame) => frame.notes).slice(-MAX_EARLIER_NOTES).reverse();
+  byId("earlier").hidden = !notes.length;
+  patchChildren(byId("earlier-notes"), notes.map((note) => html("li", {}, note)));
 }
 
 function describeStatus() {
-  const { frames, controls, failure } = latestUpdate();
+  const { frames, controls, failure, play_left_ms } = latestUpdate();
   if (!showsLatestFrame()) return "This is an earlier event. Move the slider to its end to continue.";
   if (failure) return "This step has failed. Save the story, or go back.";
   if (!controls.length) return "This run has reached its maximum length. Save the story, go back or start over.";
-  if (!frames.length) return "Time has passed, but no timer had an effect. Repeat it, or try a fault.";
-  return pageData[service].hint;
+  if (pageData[playground].can_play && !play_left_ms) return "Play has reached its time limit. Continue by clicking, go back or start over.";
+  if (!frames.length && !isRunStep(runs[playground].steps.at(-1))) return "Time has passed, but no timer had an effect. Repeat it, or try a fault.";
+  return "";
 }
 
 function saveStory() {
-  const { steps: setup, ...fields } = pageData[service].story;
-  const steps = [...setup, ...runs[service].steps].map((step) => `  ${JSON.stringify(step)}`);
+  const { steps: setup, ...fields } = pageData[playground].story;
+  const steps = [...setup, ...mergeRuns(runs[playground].steps)].map((step) => `  ${JSON.stringify(step)}`);
   // One step on each line makes it easy to add captions.
   const text = `${JSON.stringify(fields).slice(0, -1)},\n "steps": [\n${steps.join(",\n")}\n]}\n`;
-  const name = `${service}-${new Date().toTimeString().slice(0, 8).replaceAll(":", "")}.json`;
+  const name = `${playground}-${new Date().toTimeString().slice(0, 8).replaceAll(":", "")}.json`;
   html("a", { href: `data:application/json,${encodeURIComponent(text)}`, download: name }).click();
   showStatus(`Move the downloaded file into the project, and replay it with: make story ${name}`);
 }
 
-// Show the protocol that the URL names. After a reload, play its stored steps again.
-async function selectProtocol() {
+// Show the playground that the URL names. After a reload, play its stored steps again.
+async function selectPlayground() {
   const name = Object.keys(pageData).find((key) => location.hash === `#${key}`) ?? Object.keys(pageData)[0];
   const storedSteps = runs[name] ? [] : JSON.parse(sessionStorage.getItem(name) ?? "[]");
   runs[name] ??= { steps: [], updates: [await fetchUpdate(name, [])] };
-  service = name;
   try {
     for (const [index, step] of storedSteps.entries()) {
       showStatus(`Replaying step ${index + 1} of ${storedSteps.length}`);
-      await appendStep(step);
+      await replayStep(name, step);
     }
   } finally {
+    playground = name;
+    for (const link of byId("protocols").children) link.setAttribute("aria-current", link.hash === `#${name}`);
+    drawTask();
     showRun();
   }
 }
 
+// Return a handler that stops Play, and then runs a job.
+const whilePaused = (job) => () =>
+  enqueue(() => {
+    pause();
+    return job();
+  });
+
+function goBackTo(stepCount) {
+  keepSteps(Math.max(stepCount, 0));
+  showRun();
+}
+
+addEventListener("rowscreated", ({ detail: rows }) => addNodeButtons(rows));
 addEventListener("frameshown", () => {
-  const inFlight = recording.arrows
-    .filter(({ sent, ended }) => sent <= current && (ended === null || ended > current))
-    .sort((a, b) => a.sent - b.sent);
-  drawButtons();
-  drawMap(recording.frames[current], inFlight);
-  drawMessages(inFlight);
-  if (showsLatestFrame()) drawEarlierNotes();
-  showStatus(describeStatus());
+  if (!showsLatestFrame()) pause();
+  drawToolbar();
+  drawMessages(listInFlight());
+  drawEarlierNotes();
+  showProgress();
 });
-addEventListener("hashchange", () => enqueue(selectProtocol));
-byId("undo").onclick = () => enqueue(() => keepSteps(Math.max(runs[service].steps.length - 1, 0)));
-byId("reset").onclick = () => enqueue(() => keepSteps(0));
-byId("save").onclick = () => enqueue(saveStory);
+addEventListener("hashchange", whilePaused(selectPlayground));
+byId("undo").onclick = whilePaused(() => goBackTo(runs[playground].steps.length - 1));
+byId("reset").onclick = whilePaused(() => goBackTo(0));
+byId("save").onclick = whilePaused(saveStory);
 // These buttons only browse the events. Their labels must not be confused with "Go back".
 byId("back").textContent = "Earlier";
 byId("next").textContent = "Later";
+byId("description").classList.add("panel");
+byId("description").prepend(html("p", { id: "status", role: "status" }));
+byId("description").append(
+  html("div", { id: "earlier", hidden: "" }, html("h3", { class: "muted" }, "Before that, newest first"), html("ul", { id: "earlier-notes" })),
+);
 const protocolLinks = Object.entries(pageData).map(([name, { title }]) => html("a", { href: `#${name}` }, title));
 document.querySelector("header").append(html("nav", { id: "protocols", "aria-label": "Protocol" }, ...protocolLinks));
-enqueue(selectProtocol);
+enqueue(selectPlayground);

@@ -1,24 +1,38 @@
-// The map of the cluster: the nodes on a circle, their links, and the messages in flight.
+// The map of the cluster: the nodes on a circle, their links, and the messages in flight. `timers`
+// is Raft's figure with the election timers (see its show.py), or null for another protocol.
 
-const MAP_CENTER = { x: 170, y: 172 };
-const MAP_RADIUS = 131;
-const NODE_RADIUS = 37;
-const PACKET_DISTANCE = 52; // From the center of the sender.
+const MAP_CENTER = { x: 176, y: 180 };
+const MAP_RADIUS = 136;
+const NODE_RADIUS = 35;
+const TIMER_RADIUS = 40;
+const PACKET_DISTANCE = 54; // From the center of the sender at departure, and of the receiver at arrival.
 const PACKET_OFFSET = 8; // From the link, so that the two directions do not overlap.
 
-function nodePosition(name) {
-  const angle = (2 * Math.PI * recording.nodeNames.indexOf(name)) / recording.nodeNames.length;
-  return { x: MAP_CENTER.x + MAP_RADIUS * Math.sin(angle), y: MAP_CENTER.y - MAP_RADIUS * Math.cos(angle) };
+const nodePosition = (name) =>
+  pointAround(MAP_CENTER, MAP_RADIUS, recording.nodeNames.indexOf(name) / recording.nodeNames.length);
+
+// Return an arc that shrinks until the timer fires. A full circle is the longest possible timeout,
+// so all arcs shrink at the same speed.
+function createTimer({ x, y }, leftMs, longestMs) {
+  const circle = { cx: x, cy: y, r: TIMER_RADIUS, pathLength: longestMs, transform: `rotate(-90 ${x} ${y})` };
+  return svg("circle", { class: "timer", ...circle, "stroke-dasharray": `${leftMs} ${longestMs}` });
 }
 
-function createNode(frame, name) {
+function createNode(frame, name, timers) {
   const { text, tone } = nodeState(frame, name);
   const { x, y } = nodePosition(name);
-  const lines = [name, ...text.split(", ")].map((line, index, all) =>
-    svg("text", { x, y: y + 14 * (index - all.length / 2 + 0.3), class: index ? "" : "name" }, line),
+  const leftMs = timers?.left_ms[name];
+  const hasTimer = leftMs !== undefined;
+  const lines = [name, ...text.split(", "), ...(hasTimer ? [`${leftMs} ms`] : [])].map((line, index, all) =>
+    svg("text", { x, y: y + 14 * (index - all.length / 2 + 0.45), class: index ? "" : "name" }, line),
   );
-  const classes = `node ${toneClass(tone)} ${text === "down" ? "down" : ""}`;
-  return svg("g", { class: classes }, svg("circle", { cx: x, cy: y, r: NODE_RADIUS }), ...lines);
+  return svg(
+    "g",
+    { class: `node ${toneClass(tone)} ${text === "down" ? "down" : ""}` },
+    svg("circle", { class: "body", cx: x, cy: y, r: timers ? NODE_RADIUS : TIMER_RADIUS }),
+    ...lines,
+    ...(hasTimer ? [createTimer({ x, y }, leftMs, timers.longest_ms)] : []),
+  );
 }
 
 // Make an element of the map act as the button of a control, if that control is available.
@@ -47,22 +61,26 @@ function createLink(frame, first, second) {
   );
   return [
     svg("line", { class: `link ${state}`, x1: from.x, y1: from.y, x2: to.x, y2: to.y }),
-    attachControl(toggle, control, `${control?.label} the link between ${first} and ${second}`),
+    attachControl(toggle, control, control?.name),
   ];
 }
 
-// Return a marker that counts the messages in flight from one node to another.
-function createPacket(source, target, inFlight) {
+// Return a marker that counts the messages in flight from one node to another. With timers, it
+// moves along the link as the oldest message does.
+function createPacket(source, target, inFlight, timers) {
   const arrows = inFlight.filter(({ message }) => message.source === source && message.target === target);
-  if (!arrows.length) return [];
+  if (!arrows.length) return svg("g", {}); // The other markers keep their index, and thus their element.
   const [from, to] = [nodePosition(source), nodePosition(target)];
   const angle = Math.atan2(to.y - from.y, to.x - from.x);
-  const dx = PACKET_DISTANCE * Math.cos(angle) - PACKET_OFFSET * Math.sin(angle);
-  const dy = PACKET_DISTANCE * Math.sin(angle) + PACKET_OFFSET * Math.cos(angle);
+  const ageMs = timers ? timers.now_ms - recording.frames[arrows[0].sent].figure.now_ms : 0;
+  const progress = ageMs && Math.min(ageMs / timers.latency_ms, 1);
+  const distance = PACKET_DISTANCE + progress * (Math.hypot(to.x - from.x, to.y - from.y) - 2 * PACKET_DISTANCE);
+  const dx = distance * Math.cos(angle) - PACKET_OFFSET * Math.sin(angle);
+  const dy = distance * Math.sin(angle) + PACKET_OFFSET * Math.cos(angle);
   const packet = svg(
     "g",
     {
-      class: `packet ${arrows.at(-1).sent === current ? "new" : ""}`,
+      class: `packet ${arrows.at(-1).sent === current && !progress ? "new" : ""}`,
       transform: `translate(${from.x + dx} ${from.y + dy})`,
       style: `--origin: ${-dx}px ${-dy}px`,
     },
@@ -73,14 +91,14 @@ function createPacket(source, target, inFlight) {
   return attachControl(packet, deliver, `Deliver ${describe(arrows[0].message)}`);
 }
 
-function drawMap(frame, inFlight) {
+function drawMap(frame, inFlight, timers) {
   const names = recording.nodeNames;
   const pairs = names.flatMap((first, index) => names.slice(index + 1).map((second) => [first, second]));
-  const bottom = Math.max(...names.map((name) => nodePosition(name).y)) + NODE_RADIUS + 4;
+  const bottom = Math.max(...names.map((name) => nodePosition(name).y)) + TIMER_RADIUS + 4;
   byId("map").setAttribute("viewBox", `0 0 ${2 * MAP_CENTER.x} ${bottom}`);
-  byId("map").replaceChildren(
+  patchChildren(byId("map"), [
     ...pairs.flatMap((pair) => createLink(frame, ...pair)),
-    ...names.flatMap((source) => names.flatMap((target) => createPacket(source, target, inFlight))),
-    ...names.map((name) => createNode(frame, name)),
-  );
+    ...names.flatMap((source) => names.flatMap((target) => createPacket(source, target, inFlight, timers))),
+    ...names.map((name) => createNode(frame, name, timers)),
+  ]);
 }

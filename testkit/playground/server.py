@@ -1,4 +1,8 @@
-"""The playground's HTTP server: `GET /` returns the page, and `POST /play/SERVICE` plays steps."""
+"""The playground's HTTP server.
+
+`GET /` returns the page. `POST /play/NAME` plays a list of steps, and returns the effects of the
+last one. `POST /prepare/NAME` only plays them, so that the next request finds their session.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +16,23 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from testkit.playground.protocol import load_protocol
+from testkit.playground.protocol import PLAYGROUNDS, load_protocol
 from testkit.playground.session import MAX_STEPS, SessionCache, StepError, new_story
-from testkit.sim.loading import SERVICES
 from testkit.vendor.listeners import start_accepting
 from testkit.visualize import page
 
 HOST: Final = "127.0.0.1"
 MAX_BODY_BYTES: Final = 100 * MAX_STEPS
-_ASSETS: Final = ("controls.html", "controls.css", "map.js", "controls.js")
+_ASSETS: Final = (
+    "controls.html",
+    "controls.css",
+    "runs.js",
+    "map.js",
+    "buttons.js",
+    "tasks.js",
+    "player.js",
+    "controls.js",
+)
 _PAGE_HEADERS: Final = {"Cache-Control": "no-store", "X-Frame-Options": "DENY"}
 _steps_decoder = msgspec.json.Decoder(
     Annotated[list[list[str | int]], msgspec.Meta(max_length=MAX_STEPS)]
@@ -40,12 +52,14 @@ async def _reject_other_sites(request: web.Request, handler: Handler) -> web.Str
 
 def _render_page() -> str:
     protocols = {}
-    for service in SERVICES:
-        protocol = load_protocol(service)
-        protocols[service] = {
+    for name in PLAYGROUNDS:
+        protocol = load_protocol(name)
+        protocols[name] = {
             "title": protocol.title,
-            "hint": protocol.hint,
-            "story": new_story(service),
+            "tasks": protocol.tasks,
+            "has_network": protocol.network is not None,
+            "can_play": protocol.can_play,
+            "story": new_story(name),
         }
     return page.assemble(protocols, [Path(__file__).with_name(name) for name in _ASSETS])
 
@@ -61,15 +75,19 @@ def _create_app() -> web.Application:
             steps = _steps_decoder.decode(await request.read())
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise web.HTTPBadRequest(text=f"The body must be a list of steps: {error}") from error
+        name = request.match_info["name"]
         try:
-            update = sessions.play(request.match_info["service"], steps)
+            if request.match_info["action"] == "prepare":
+                sessions.prepare(name, steps)
+                return web.Response(status=204)
+            update = sessions.play(name, steps)
         except StepError as error:
             raise web.HTTPBadRequest(text=str(error)) from error
         return web.Response(body=msgspec.json.encode(update), content_type="application/json")
 
     app = web.Application(middlewares=[_reject_other_sites], client_max_size=MAX_BODY_BYTES)
     app.router.add_get("/", show_page)
-    app.router.add_post(f"/play/{{service:{'|'.join(SERVICES)}}}", play)
+    app.router.add_post(f"/{{action:play|prepare}}/{{name:{'|'.join(PLAYGROUNDS)}}}", play)
     return app
 
 

@@ -11,6 +11,8 @@ import subprocess
 import sys
 import urllib.request
 from dataclasses import replace
+from graphlib import TopologicalSorter
+from typing import Any
 
 import aiohttp
 import pytest
@@ -18,9 +20,17 @@ import pytest
 from testkit import story
 from testkit.playground import __main__ as command
 from testkit.playground import session as session_module
+from testkit.playground.protocol import PLAYGROUNDS, load_protocol
 from testkit.playground.server import MAX_BODY_BYTES, serve
-from testkit.playground.session import MAX_STEPS, Session, SessionCache, StepError, new_story
-from testkit.sim.loading import ROOT, SERVICES
+from testkit.playground.session import (
+    MAX_PLAY_MS,
+    MAX_STEPS,
+    Session,
+    SessionCache,
+    StepError,
+    new_story,
+)
+from testkit.sim.loading import ROOT, load
 from testkit.visualize import scenarios
 
 FIRST_SEED = int(os.environ.get("SIM_SEED_FROM", "1"))
@@ -37,11 +47,13 @@ def click(session, label, *nodes):
     return False
 
 
-def walk(service, seed, clicks):
-    """Click at random. Each seed prefers other kinds of steps."""
-    session, rng = Session(service), random.Random(seed)
+def walk(name, seed, clicks):
+    """Click and play at random. Each seed prefers other kinds of steps."""
+    session, rng = Session(name), random.Random(seed)
     weights: dict[str, int] = {}
     for _ in range(clicks):
+        while session.play_left_ms and rng.random() < 0.2:
+            session.append(["run", rng.randint(1, 100)])
         controls = list(session.controls())
         verbs = sorted({control.step[0] for control in controls})
         for verb in verbs:
@@ -53,7 +65,9 @@ def walk(service, seed, clicks):
             for arrow in session.recording.arrows_in_flight
             if (arrow.message.source, arrow.message.target) == control.nodes
         ]
-        assert click(session, control.label, *control.nodes)
+        assert len({control.name for control in controls}) == len(controls)
+        session.append(control.step)
+        assert session.recording.failure == ""
         if control.group == "message":  # The button acts on the message beside which it is shown.
             assert on_link[0].ended is not None
             assert on_link[0].lost == (control.label == "Drop")
@@ -78,21 +92,120 @@ def assert_recovers(session):
     assert labels & {"committed", "ok", "done"}
 
 
-@pytest.mark.parametrize("service", SERVICES)
+def replay(saved, tmp_path):
+    file = tmp_path / "saved.json"
+    file.write_text(json.dumps(saved))
+    options = argparse.Namespace(heartbeats=False, frames=scenarios.MAX_STORY_FRAMES)
+    return scenarios.record(*story.read_saved_stories(file)[0], options)
+
+
+@pytest.mark.parametrize("name", PLAYGROUNDS)
 @pytest.mark.parametrize(
     ("seed", "clicks"),
     [(0, 30), *(pytest.param(seed, 300, marks=pytest.mark.full) for seed in SEEDS)],
 )
-def test_random_clicks_never_fail_and_replay_as_a_story(service, seed, clicks, tmp_path):
-    session = walk(service, seed, clicks)
-    saved, file = new_story(service), tmp_path / "saved.json"
+def test_random_clicks_never_fail_and_replay_as_a_story(name, seed, clicks, tmp_path):
+    session, saved = walk(name, seed, clicks), new_story(name)
     saved["steps"] += session.steps
-    file.write_text(json.dumps(saved))
-    options = argparse.Namespace(heartbeats=False, frames=scenarios.MAX_STORY_FRAMES)
-    replayed = scenarios.record(*story.read_saved_stories(file)[0], options)
+    replayed = replay(saved, tmp_path)
     assert replayed.failure == ""
     assert replayed.frames == session.recording.frames
-    assert_recovers(session)
+    if load_protocol(name).network:
+        assert_recovers(session)
+
+
+def test_story_of_an_earlier_release_replays(tmp_path):
+    saved = {
+        "id": "lock-playground",
+        "service": "lock",
+        "config": {"nodes": [1, 2, 3, 4, 5], "pre_vote": False, "check_quorum": False},
+        "steps": [["say", "Saved."], ["campaign", 1], ["stabilize"], ["tick", 1, 1]],
+    }
+    replayed = replay(saved, tmp_path)
+    assert replayed.failure == ""
+    assert [arrow.message.kind for arrow in replayed.arrows_in_flight] == ["AppendEntries"] * 4
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "reason"),
+    [
+        ("lock", {"subject": "../run"}, "unknown subject '../run'; available: deadlock"),
+        ("lock", {"subject": []}, "unknown subject"),
+        ("lock", {"steps": [["run", -1]]}, "cannot run for -1"),
+        ("lock", {"steps": [["timeouts", "short"]]}, '"random" or "equal"'),
+        ("deadlock", {"steps": [["release", "zoe", "disk"]]}, "the clients are"),
+        ("deadlock", {"steps": [["cancel", "ann"]]}, "no waiting request"),
+        ("deadlock", {"steps": [["acquire", "ann", "disk", "both"]]}, "expected acquire"),
+        ("ring", {"steps": [["remove", "nodeZ"]]}, "unknown node"),
+        ("ring", {"steps": [["remove", "nodeA"], ["remove", "nodeB"]]}, "too few left"),
+        ("ring", {"steps": [["virtual_nodes", 0]]}, "from 1 to 4096"),
+    ],
+)
+def test_invalid_step_of_a_story_is_explained(name, changes, reason, tmp_path):
+    assert reason in replay(new_story(name) | changes, tmp_path).failure
+
+
+@pytest.mark.parametrize("name", ["deadlock", "ring"])
+def test_cluster_runner_names_the_command_for_another_subject(name, tmp_path, capsys):
+    saved, file = new_story(name), tmp_path / "saved.json"
+    file.write_text(json.dumps(saved))
+    runner = load(str(scenarios.runner_directory(saved["service"]) / "run.py"))
+    assert runner.main([str(file)]) == 1
+    assert "--step" in capsys.readouterr().out
+
+
+def test_drawn_graph_contains_each_rejected_cycle_and_no_other():
+    cycles = []
+    for frame in walk("deadlock", 1, 100).recording.frames:
+        assert frame.figure
+        edges: Any = frame.figure["edges"]
+        cycle: Any = frame.figure["cycle"]
+        pairs = {(edge["waiter"], edge["blocker"]) for edge in edges}
+        assert set(zip(cycle, cycle[1:] + cycle[:1], strict=True)) <= pairs
+        accepted = TopologicalSorter[str]()
+        for waiter, blocker in pairs:
+            if waiter not in cycle[:1]:
+                accepted.add(waiter, blocker)
+        accepted.prepare()  # This raises an exception if there is a cycle.
+        cycles += cycle[:1]
+    assert cycles
+
+
+def test_equal_timeouts_also_apply_to_a_restarted_node():
+    session = Session("lock")
+    for step in (["crash", 1], ["timeouts", "equal"], ["restart", 1], ["run", 25]):
+        session.append(step)
+    figure: Any = session.update().figure
+    assert list(figure["left_ms"].values()) == [200] * 5
+
+
+def test_heartbeat_button_works_at_any_time_of_a_play():
+    session = Session("lock")
+    session.append(["run", 280])
+    session.append(["stabilize"])
+    for count in (4, 8):
+        assert click(session, "Heartbeat")
+        assert len(session.recording.arrows_in_flight) == count
+
+
+def test_play_is_one_step_and_ends_at_its_limit(monkeypatch):
+    monkeypatch.setattr(session_module, "MAX_PLAY_MS", 200)
+    sessions = SessionCache()
+    session = sessions.prepare("lock", [])
+    for played_ms in range(0, 200, 50):
+        update = sessions.play("lock", [*session.steps, ["run", 50]])
+        assert session.steps == [["run", played_ms + 50]]
+    assert update.play_left_ms == 0
+    with pytest.raises(StepError):
+        session.append(["run", 1])
+    assert click(session, "Crash")
+
+
+def test_play_reports_a_timer_that_a_core_does_not_restart(monkeypatch):
+    session = Session("lock")
+    monkeypatch.setattr("lock_manager.core.raft.election.campaign", lambda state: None)
+    session.append(["run", 300])
+    assert "did not restart the timer" in session.recording.failure
 
 
 def test_click_plays_one_step_and_going_back_replays(monkeypatch):
@@ -144,6 +257,7 @@ async def test_server_accepts_only_offered_steps_from_its_own_page():
         for origin in ("http://other.invalid", "http://127.0.0.1:1", "null"):
             assert await post("[]", Origin=origin) == 403
         assert await post("[]", "other") == 404
+        assert await post('[["run", 1]]', "ring") == 400
         assert await post(" " * (MAX_BODY_BYTES + 1)) == 413
         for body in (
             "",
@@ -155,6 +269,10 @@ async def test_server_accepts_only_offered_steps_from_its_own_page():
             '[["crash", true]]',
             '[["restart", 1]]',
             '[["tick", 1, 1000000000]]',
+            '[["run", 0]]',
+            '[["run", "1"]]',
+            '[["run", 5], ["run", -4], ["run", 1]]',
+            json.dumps([["run", MAX_PLAY_MS + 1]]),
             json.dumps([["campaign", 1]] * (MAX_STEPS + 1)),
         ):
             assert await post(body) == 400, body

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from testkit.playground.protocol import Protocol, Step, next_number
+from testkit.playground.protocol import Network, Protocol, Step, next_number
 from testkit.sim.loading import load
 from testkit.visualize import Recording, Row
 
@@ -28,9 +28,14 @@ def node_steps(node: str, row: Row, steps: list[Step]) -> dict[str, Step]:
 
 PROTOCOL = Protocol(
     title="Cache",
-    hint=(
-        "Read x at nodeA and at nodeB, and deliver the messages. Then cut the link between nodeB "
-        "and the home, write at nodeA, and let time pass. When may the write complete?"
+    tasks=(
+        "Click [Read: nodeA] and [Deliver all], and then [Read: nodeB] and [Deliver all]. Which "
+        "states does nodeA's copy pass through? Now click [Write: nodeA] and [Deliver all]. What "
+        "happens to nodeB's copy before nodeA reaches M?",
+        "Click [Start over], [Read: nodeA], [Read: nodeB], [Deliver all], "
+        "[Cut the link between home and nodeB], [Write: nodeA] and [Run for 1 s]. What did the "
+        "write have to wait for? A grant's lease counts from the request, so why does nodeA end in "
+        "I instead of M?",
     ),
     scenario={
         "config": {"nodes": NODES, "auto_heartbeats": True},
@@ -38,9 +43,11 @@ PROTOCOL = Protocol(
         "steps": [["write", "home", "x", 0, "w0"], ["evict", "home"], ["flow"]],
     },
     start=start,
-    nodes={node: node for node in NODES},
-    link_verbs={"deliver": "deliver", "drop": "drop", "cut": "cut", "heal": "heal"},
-    deliver_all=["flow"],
-    time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
-    node_steps=node_steps,
+    network=Network(
+        nodes={node: node for node in NODES},
+        link_verbs={"deliver": "deliver", "drop": "drop", "cut": "cut", "heal": "heal"},
+        deliver_all=["flow"],
+        time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
+        node_steps=node_steps,
+    ),
 )

@@ -21,8 +21,10 @@ from typing import Any
 
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent.parent / "src"), str(HERE.parent)]
+sys.path.append(str(HERE))  # Last, because other services have modules with the same names.
 
 import msgspec  # noqa: E402 - sys.path must be set first
+from raft_timeline import Timeline  # noqa: E402
 
 from lock_manager.core.raft import (  # noqa: E402
     AppendEntries,
@@ -113,6 +115,10 @@ class Player:
         init = {int(node): state for node, state in scenario.init.items()}
         self.cluster = cluster(scenario.config, init)
         self.read_ids: dict[str, int] = {}
+        self.timeline = Timeline(self.cluster, self.on_timer)
+
+    def on_timer(self, node_id: int, was_leader: bool) -> None:
+        """Do nothing. The visualizer records the timers of a `run` step here."""
 
     # Steps
 
@@ -143,6 +149,20 @@ class Player:
     def tick(self, node_id: int, ticks: int) -> None:
         if self._is_running(node_id):
             self.cluster.tick(node_id, ticks)
+
+    def heartbeat(self, node_id: int) -> None:
+        if self._is_running(node_id) and (node := self.cluster.nodes[node_id]).core.is_leader:
+            self.cluster.tick(node_id, node.core.next_deadline_ms - node.clock)
+
+    def run(self, ticks: int) -> None:
+        if ticks < 0:
+            raise ScenarioError(f"cannot run for {ticks} ticks, because time only advances")
+        self.timeline.run(ticks)
+
+    def timeouts(self, kind: str) -> None:
+        if kind not in ("random", "equal"):
+            raise ScenarioError(f'timeouts are "random" or "equal", not {json.dumps(kind)}')
+        self.timeline.set_timeouts(are_equal=kind == "equal")
 
     def propose(self, node_id: int, data: object) -> None:
         if self._is_running(node_id):
@@ -176,6 +196,8 @@ class Player:
     def restart(self, node_id: int) -> None:
         if not self._is_running(node_id):
             self.cluster.restart(node_id)
+            if self.timeline.has_equal_timeouts:
+                self.timeline.restart_timer(node_id)
 
     def compact(self, node_id: int) -> None:
         if self._is_running(node_id):
@@ -273,6 +295,9 @@ def _has_type(value: Any, kind: type) -> bool:
 STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
     "campaign": (Player.campaign, (int,)),
     "tick": (Player.tick, (int, int)),
+    "heartbeat": (Player.heartbeat, (int,)),
+    "run": (Player.run, (int,)),
+    "timeouts": (Player.timeouts, (str,)),
     "propose": (Player.propose, (int, object)),
     "deliver": (lambda player, source, target: player.cluster.deliver(source, target), (int, int)),
     "deliver_one": (Player.deliver_one, (int, int)),
@@ -305,6 +330,8 @@ def run_scenario(
     scenario_json: Any, make_player: Callable[[Scenario], Player] = Player
 ) -> str | None:
     """Run a scenario. Return `None` if it passes, or else `at step N: reason`."""
+    if isinstance(scenario_json, dict) and scenario_json.get("subject"):
+        return "at step 0: a scenario with a subject runs only with --step or --html"
     step = 0
     try:
         scenario = msgspec.convert(scenario_json, Scenario)

@@ -10,17 +10,20 @@ from lock_manager.core import raft
 from lock_manager.node import explain
 from lock_support.scripted_cluster import ScriptedCluster
 from testkit.sim.loading import load
-from testkit.visualize import Identity, Message, Recording, Row, observer
+from testkit.visualize import Figure, Identity, Message, Recording, Row, observer
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 node_name = "node{}".format
+observer(runner.Timeline.find_next_due_ms)
 
 # Captions for steps. Steps that deliver messages are described by the messages instead.
 STEP_CAPTIONS = {
     "campaign": "node{}'s election timer fires",
     "tick": "node{}'s clock advances by {}",
+    "heartbeat": "node{}'s heartbeat timer fires",
+    "timeouts": "the election timeouts are now {}, and all election timers restart",
     "propose": "a client sends node{} the command {!r}",
     "drop": "the network drops the messages from node{} to node{}",
     "drop_one": "the network drops a message from node{} to node{}",
@@ -64,6 +67,8 @@ class RecordedCluster(ScriptedCluster):
         """The (node, term, index) of each command that its node has not committed yet."""
         self.is_delivering_heartbeat = False
         """Whether a node is handling a message without entries. Diagrams omit it and its reply."""
+        self.timeline: Any = None
+        """The player's timeline, which exists only after the cluster."""
         super().__init__(*args)
 
     def _post(self, message: raft.Message) -> None:
@@ -107,7 +112,26 @@ class RecordedCluster(ScriptedCluster):
                 for message in link
             }
         )
-        self.recording.frame(event, self.rows())
+        self.recording.figure = self.describe_timers()
+        self.recording.frame(event, self.rows(), self.clock())
+
+    def clock(self) -> str:
+        return f"{self.timeline.now_ms} ms" if self.timeline.now_ms else ""
+
+    @observer
+    def describe_timers(self) -> Figure:
+        """Return the time that is left on each election timer. A leader has no such timer."""
+        return {
+            "kind": "timers",
+            "now_ms": self.timeline.now_ms,
+            "latency_ms": self.timeline.latency_ms,
+            "longest_ms": 2 * self.settings.election_ticks,
+            "left_ms": {
+                node_name(node_id): node.core.state.campaign_deadline - node.clock
+                for node_id, node in self.nodes.items()
+                if node.running and not node.core.is_leader
+            },
+        }
 
     def rows(self) -> dict[str, Row]:
         rows: dict[str, Row] = {}
@@ -129,7 +153,12 @@ class RecordedPlayer(runner.Player):
         super().__init__(scenario, lambda *args: RecordedCluster(recording, *args))
         self.recording = recording
         self.completed_reads: set[str] = set()
+        self.cluster.timeline = self.timeline
         self.cluster.frame("the nodes start")
+
+    @observer
+    def on_timer(self, node_id: int, was_leader: bool) -> None:
+        self.cluster.frame(STEP_CAPTIONS["heartbeat" if was_leader else "campaign"].format(node_id))
 
     @observer
     def expect(self, expected: dict[str, Any]) -> None:
@@ -151,7 +180,9 @@ class RecordedPlayer(runner.Player):
         elif action == "crash":  # The node's clients lose their connections.
             self.cluster.proposals = [item for item in self.cluster.proposals if item[0] != args[0]]
         if action == "say":
-            self.recording.add_caption(args[0], self.cluster.rows())
+            self.recording.add_caption(args[0], self.cluster.rows(), self.cluster.clock())
+        elif action == "run":  # The timers have advanced since the last event.
+            self.recording.figure = self.cluster.describe_timers()
         elif action in STEP_CAPTIONS:
             self.cluster.frame(STEP_CAPTIONS[action].format(*args))
         for read_name, read_id in self.read_ids.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from testkit.playground.protocol import Protocol, Step, next_number
+from testkit.playground.protocol import Network, Protocol, Step, next_number
 from testkit.sim.loading import load
 from testkit.visualize import Recording, Row
 
@@ -28,20 +28,23 @@ def node_steps(node: int, row: Row, steps: list[Step]) -> dict[str, Step]:
 
 PROTOCOL = Protocol(
     title="Queue",
-    hint=(
-        "Click the leader's Produce, and deliver messages until the producer has its response. "
-        "Then crash the leader and fire a timeout. Does the new leader have the message?"
+    tasks=(
+        "Click [Produce: nodeA] and [Deliver all], so that the producer has its response. Then "
+        "click [Crash: nodeA], [Fire a timeout] and [Deliver all]. Which node is the new leader, "
+        "and does it have the message?",
     ),
     scenario={"config": {"auto_heartbeats": True}, "steps": [["wait", 500]]},
     start=start,
-    nodes={show.node_name(node): node for node in range(3)},
-    link_verbs={
-        "deliver": "deliver_one",
-        "drop": "drop_one",
-        "cut": "cut_both",
-        "heal": "heal_both",
-    },
-    deliver_all=["settle"],
-    time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
-    node_steps=node_steps,
+    network=Network(
+        nodes={show.node_name(node): node for node in range(3)},
+        link_verbs={
+            "deliver": "deliver_one",
+            "drop": "drop_one",
+            "cut": "cut_both",
+            "heal": "heal_both",
+        },
+        deliver_all=["settle"],
+        time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
+        node_steps=node_steps,
+    ),
 )

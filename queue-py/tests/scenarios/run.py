@@ -28,6 +28,8 @@ from queue_support.scenarios.steps import STEPS, ScenarioError, Steps  # noqa: E
 
 def play(scenario: dict[str, Any], cluster_factory: Callable[[Any], Steps] = Steps) -> str | None:
     """Run a scenario. Return None if it passed, or `at step N: reason`, counting from 1."""
+    if scenario.get("subject"):
+        return "at step 0: a scenario with a subject runs only with --step or --html"
     cluster = cluster_factory(scenario.get("config", {}))
     for number, step in enumerate(scenario["steps"], 1):
         name, *arguments = step

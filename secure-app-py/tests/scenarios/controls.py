@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from testkit.playground.protocol import Protocol, Step, next_number
+from testkit.playground.protocol import Network, Protocol, Step, next_number
 from testkit.sim.loading import load
 from testkit.visualize import Recording, Row
 
@@ -25,15 +25,18 @@ def node_steps(node: str, row: Row, steps: list[Step]) -> dict[str, Step]:
 
 PROTOCOL = Protocol(
     title="Secure store",
-    hint=(
-        "Write at the primary A, and deliver the messages. Then cut both of A's links, and run for "
-        "a few seconds. Does A stop serving before the witness W lets B take over?"
+    tasks=(
+        "Click [Write: A] and [Deliver all]. Isolate the primary with "
+        "[Cut the link between A and B] and [Cut the link between A and W]. Click [Fire a timeout] "
+        "and then [Run for 1 s]. Does A stop serving before the witness W lets B take over?",
     ),
     scenario={"config": {"manual": True}, "steps": [["wait", 2020]]},
     start=start,
-    nodes={node: node for node in ("A", "B", show.WITNESS)},
-    link_verbs={"deliver": "deliver", "drop": "drop", "cut": "cut", "heal": "heal"},
-    deliver_all=["flow"],
-    time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
-    node_steps=node_steps,
+    network=Network(
+        nodes={node: node for node in ("A", "B", show.WITNESS)},
+        link_verbs={"deliver": "deliver", "drop": "drop", "cut": "cut", "heal": "heal"},
+        deliver_all=["flow"],
+        time_steps={"Fire a timeout": ["timeout"], "Run for 1 s": ["wait", 1000]},
+        node_steps=node_steps,
+    ),
 )
