@@ -24,6 +24,7 @@ from typing import IO, Final, Literal
 from playwright.async_api import Page
 
 from testkit.browser import Visitor, chromium
+from testkit.playground.protocol import list_clicks, load_protocol
 from testkit.playground.server import serve
 from testkit.story import load_stories
 from testkit.visualize import scenarios
@@ -51,6 +52,8 @@ PLAYGROUND_CLICKS: Final = (
     "Timeout: node5",
     "Deliver: node5 to node2",
 )
+# For the other pictured playgrounds, how many clicks of the first task to make.
+TASK_CLICK_COUNTS: Final = {"deadlock": 4, "ring": 1}
 STORY, STORY_FRAME = "figure-8", 40
 
 
@@ -91,16 +94,25 @@ async def take_screenshots(urls: dict[str, str]) -> dict[str, bytes]:
     return screenshots
 
 
+async def _open_playground(visitor: Visitor, url: str, clicks: Sequence[str]) -> Page:
+    page = await visitor.open(url, size=VIEWPORT, motion="reduce")
+    for label in clicks:
+        await page.get_by_role("button", name=label, exact=True).click()
+        await page.wait_for_selector("main[aria-busy=false]")
+    await page.mouse.move(0, 0)
+    return page
+
+
 async def take_viewer_screenshots() -> dict[str, bytes]:
     """Return screenshots of the playground and of a story, keyed by file stem."""
     async with chromium() as browser, serve(0) as url:
         visitor = Visitor(browser)
-        page = await visitor.open(url, size=VIEWPORT, motion="reduce")
-        for label in PLAYGROUND_CLICKS:
-            await page.get_by_role("button", name=label, exact=True).click()
-            await page.wait_for_selector("main[aria-busy=false]")
-        await page.mouse.move(0, 0)
+        page = await _open_playground(visitor, url, PLAYGROUND_CLICKS)
         screenshots = await _capture_schemes(page, "playground")
+        for name, count in TASK_CLICK_COUNTS.items():
+            clicks = list_clicks(load_protocol(name).tasks[0])[:count]
+            page = await _open_playground(visitor, f"{url}#{name}", clicks)
+            screenshots[f"playground-{name}"] = await _capture_webp(page)
 
         options = argparse.Namespace(heartbeats=False, frames=MAX_FRAMES, html=True)
         page = await visitor.open("about:blank", size=VIEWPORT)
