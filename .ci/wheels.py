@@ -17,7 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "scripts"))
 
-from environment import MIN_PYTHON, NEWEST_TESTED_PYTHON  # noqa: E402 - scripts/ is not a package
+from interpreter import MIN_PYTHON, NEWEST_TESTED_PYTHON  # noqa: E402 - scripts/ is not a package
 
 # The platforms of the README and docs/platforms.md.
 SYSTEMS = ("manylinux_2_28", "apple-darwin", "pc-windows-msvc")

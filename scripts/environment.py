@@ -3,64 +3,70 @@
     python environment.py VENV FILE...
 
 A file is installed again only if its contents or the environment's Python have changed. If there is
-nothing to do, nothing is printed. The exit code is 0 on success, or 1 with a message on stderr.
+nothing to do, nothing is printed. An existing environment is never deleted.
+
+The exit code is 0 on success, or 1 with a message on stderr.
 """
 
 from __future__ import annotations
 
 import hashlib
-import shutil
 import subprocess
 import sys
 import venv
+from itertools import count
 from pathlib import Path
 
+from interpreter import (
+    NEWEST_TESTED_PYTHON,
+    InstallationError,
+    Interpreter,
+    interpreter_path,
+    obtain_uv,
+    probe,
+)
 from processes import echo, exclusive_lock
-
-MIN_PYTHON = (3, 11)
-NEWEST_TESTED_PYTHON = (3, 15)
-
-
-def interpreter_path(directory: Path) -> Path:
-    """Return the path of the interpreter of the virtual environment in `directory`."""
-    return directory / ("Scripts/python.exe" if sys.platform == "win32" else "bin/python")
-
-
-def _is_usable(directory: Path) -> bool:
-    """Return whether the environment's interpreter runs, is recent enough and has pip."""
-    check_code = (
-        "import sys, importlib.util as u; "
-        f"sys.exit(sys.version_info < {MIN_PYTHON} or u.find_spec('pip') is None)"
-    )
-    try:
-        result = subprocess.run(
-            [interpreter_path(directory), "-c", check_code], capture_output=True, check=False
-        )
-    except OSError:
-        return False
-    return result.returncode == 0
 
 
 def stamp_path(directory: Path, requirements: Path) -> Path:
     """Return the path of the empty file that marks these requirements as installed."""
-    venv_config = (directory / "pyvenv.cfg").read_bytes()
+    config_file = directory / "pyvenv.cfg"
+    venv_config = config_file.read_bytes() if config_file.exists() else b""  # conda writes none.
     digest = hashlib.sha256(venv_config + b"\0" + requirements.read_bytes()).hexdigest()
     return directory / "installed" / digest[:32]
 
 
-def _create(directory: Path) -> None:
+def _move_aside(directory: Path) -> None:
+    """Rename an environment that the project cannot use.
+
+    It may hold the user's own packages, and still work with an older Python or on another system
+    that shares the directory, such as Windows beside WSL.
+    """
+    paths = (directory.with_name(f"{directory.name}.old{number}") for number in count(1))
+    new_path = next(path for path in paths if not path.exists())
+    directory.rename(new_path)
+    echo(f"The Python in {directory} is too old or does not run. Moved it to {new_path}")
+
+
+def _create(directory: Path) -> Interpreter:
+    if (directory / "pyvenv.cfg").exists() or (directory / "conda-meta").exists():
+        _move_aside(directory)
     echo(f"Creating {directory} with Python {sys.version.split()[0]} ({sys.executable})")
-    # EnvBuilder(clear=True) would empty any directory. Delete only a former virtual environment.
-    if (directory / "pyvenv.cfg").exists():
-        shutil.rmtree(directory)
-    try:
-        venv.EnvBuilder(with_pip=True, symlinks=sys.platform != "win32").create(directory)
-    except (OSError, subprocess.CalledProcessError) as error:
-        shutil.rmtree(directory, ignore_errors=True)
-        raise SystemExit(
-            f"error: could not create {directory}: {error}\n"
-            "On Debian and Ubuntu, run: apt-get install python3-venv"
-        ) from error
+    venv.EnvBuilder(symlinks=sys.platform != "win32").create(directory)
+    interpreter = probe(interpreter_path(directory))
+    if interpreter is None:
+        raise InstallationError("its interpreter does not run")
+    return interpreter
+
+
+def _add_pip(interpreter: Interpreter) -> None:
+    """Install pip into a new environment, or into one that uv has created."""
+    if interpreter.has_venv:
+        command = [interpreter.path, "-m", "ensurepip", "--default-pip"]
+    else:
+        command = [obtain_uv([]), "pip", "install", f"--python={interpreter.path}", "pip"]
+    if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode != 0:
+        raise InstallationError("pip could not be added to it")
 
 
 def prepare(directory: Path, requirements_files: list[Path]) -> None:
@@ -69,11 +75,14 @@ def prepare(directory: Path, requirements_files: list[Path]) -> None:
         Path(__file__).resolve().parent.parent / ".run" / (directory.name.lstrip(".") + ".lock")
     )
     with exclusive_lock(lock_path, f"Waiting for another process that is preparing {directory}"):
-        if not _is_usable(directory):
-            _create(directory)
+        interpreter = probe(interpreter_path(directory))
+        if interpreter is None or not interpreter.is_recent:
+            interpreter = _create(directory)
         missing = [file for file in requirements_files if not stamp_path(directory, file).exists()]
         if not missing:
             return
+        if not interpreter.has_pip:
+            _add_pip(interpreter)
         echo("Installing " + ", ".join(str(file) for file in missing))
         command = [str(interpreter_path(directory)), "-m", "pip", "install", "--quiet"]
         command += ["--disable-pip-version-check", "--no-input", "--no-warn-script-location"]
@@ -96,7 +105,10 @@ def main(argv: list[str]) -> None:
     if sys.version_info[:2] > NEWEST_TESTED_PYTHON:
         current, newest = sys.version.split()[0], ".".join(map(str, NEWEST_TESTED_PYTHON))
         echo(f"note: Python {current} is newer than {newest}, the newest tested version")
-    prepare(Path(argv[0]), [Path(argument) for argument in argv[1:]])
+    try:
+        prepare(Path(argv[0]), [Path(argument) for argument in argv[1:]])
+    except (InstallationError, OSError) as error:
+        raise SystemExit(f"error: could not prepare {argv[0]}: {error}") from error
 
 
 if __name__ == "__main__":

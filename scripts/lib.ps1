@@ -13,10 +13,8 @@ $Scripts = $PSScriptRoot
 $Root = Split-Path -Parent $Scripts
 $Venv = Join-Path $Root '.venv'
 $VenvPython = Join-Path $Venv 'bin/python'
-$PythonExample = '/path/to/python3.12'
 if ($OnWindows) {
     $VenvPython = Join-Path $Venv 'Scripts\python.exe'
-    $PythonExample = 'C:\path\to\python.exe'
 }
 $ServiceNames = @('lock', 'queue', 'cache', 'secure')
 $ServiceRequirements = @('distributed-lock-py', 'queue-py', 'cache-py', 'secure-app-py') | ForEach-Object {
@@ -82,32 +80,39 @@ function Invoke-Candidate {
     }
 }
 
-# Return the path of an interpreter that is recent enough and can create virtual environments. If $env:PYTHON is set,
-# no other interpreter is tried. The candidate prints its path as ASCII-only JSON, because Python and Windows PowerShell
-# assume different code pages for a pipe.
-function Find-Python {
+# Return a command that starts any Python from 3.8.
+function Find-AnyPython {
     $candidates = @('python'), @('python3'), @('py', '-3')
     if ($env:PYTHON) {
-        $candidates = @(, @($env:PYTHON))
+        $candidates = @(, @($env:PYTHON)) + $candidates
     }
-    $code = "import sys, json, importlib.util as u; print(json.dumps(sys.executable)); print('%d.%d' % sys.version_info[:2]); " +
-        "print('is too old' if sys.version_info < (3, 11) else 'ok' if u.find_spec('ensurepip') else 'has no venv module')"
-    $candidatesTried = @()
     foreach ($candidate in $candidates) {
-        $output = @(Invoke-Candidate -Command $candidate -Code $code)
-        if ($output.Count -eq 3 -and $output[2] -eq 'ok') {
-            return $output[0] | ConvertFrom-Json
+        if (@(Invoke-Candidate -Command $candidate -Code 'import sys; print(sys.version_info >= (3, 8))') -contains 'True') {
+            return $candidate
         }
-        $verdict = 'does not run'
-        if ($output.Count -eq 3) {
-            $verdict = "$($output[1]) $($output[2])"
-        }
-        $candidatesTried += "  $($candidate -join ' '): $verdict"
     }
-    $found = $candidatesTried -join [Environment]::NewLine
-    Stop-WithError ("Python 3.11 or newer is required (older versions have reached end of life). Found:" +
-        [Environment]::NewLine + $found + [Environment]::NewLine +
-        'Install one (https://www.python.org/downloads/), or select one: $env:PYTHON = "' + $PythonExample + '"')
+    foreach ($uv in 'uv', (Join-Path $HOME '.local/bin/uv')) {
+        if (Get-Command $uv -ErrorAction SilentlyContinue) {
+            [Console]::Error.WriteLine('Found no Python 3.8 or newer. Getting one through uv.')
+            return $uv, 'run', '--no-project', '--python', '3.13', 'python'
+        }
+    }
+    $remedy = if ($OnWindows) { 'winget install --id Python.Python.3.13' } else { 'curl -LsSf https://astral.sh/uv/install.sh | sh' }
+    Stop-WithError ('Python 3.8 or newer is required, but none was found. Run this command, and then try again in a new terminal:' +
+        [Environment]::NewLine + "  $remedy")
+}
+
+# Return the path of an interpreter that is recent enough and can create virtual environments. interpreter.py finds or
+# installs it.
+function Find-Python {
+    $command = @(Find-AnyPython) + (Join-Path $Scripts 'interpreter.py'), '--json'
+    $arguments = @($command | Select-Object -Skip 1)
+    $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
+    $output = @(& $command[0] @arguments)
+    if ($LASTEXITCODE -ne 0) {
+        exit $LASTEXITCODE
+    }
+    return $output[-1] | ConvertFrom-Json
 }
 
 # Create .venv and install the requirements files. This returns quickly if the environment is up to date.

@@ -52,39 +52,25 @@ parse_arguments() {
   exit 2
 }
 
-# find_python: print the name of an interpreter that is recent enough and can create virtual
-# environments. If PYTHON is set, no other interpreter is tried.
+# find_python: print the path of an interpreter that is recent enough and can create virtual
+# environments. interpreter.py finds or installs it, and itself runs on any Python from 3.8.
 find_python() {
-  local candidate verdict candidates_tried=""
-  for candidate in ${PYTHON:+"$PYTHON"} python3 python3.15 python3.14 python3.13 python3.12 python3.11 python; do
-    command -v "$candidate" >/dev/null 2>&1 || [ "$candidate" = "${PYTHON:-}" ] || continue
-    verdict=$("$candidate" -c 'import sys
-verdict = "ok"
-if sys.version_info < (3, 11):
-    verdict = "is too old"
-else:
-    try:
-        import ensurepip, venv
-    except ImportError:
-        verdict = "has no venv module (Debian, Ubuntu: apt-get install python3-venv)"
-print("%d.%d %s" % (sys.version_info[0], sys.version_info[1], verdict))' 2>/dev/null) ||
-      verdict="does not run"
-    case $verdict in
-      *" ok")
-        printf '%s\n' "$candidate"
-        return 0
-        ;;
-    esac
-    candidates_tried="$candidates_tried
-  $candidate: $verdict"
-    [ "$candidate" != "${PYTHON:-}" ] || break
+  local candidate
+  for candidate in ${PYTHON:+"$PYTHON"} python3 python3.{15..8} python; do
+    if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 8))' >/dev/null 2>&1; then
+      "$candidate" "$SCRIPTS/interpreter.py"
+      return
+    fi
   done
-  {
-    printf 'error: Python 3.11 or newer is required (older versions have reached end of life). Found:%s\n' \
-      "${candidates_tried:- no Python at all}"
-    printf 'Install one (https://www.python.org/downloads/), or select one: PYTHON=/path/to/python3.12 %s\n' "$0"
-  } >&2
-  return 1
+  for candidate in uv "${HOME:-}/.local/bin/uv"; do
+    if command -v "$candidate" >/dev/null; then
+      echo "Found no Python 3.8 or newer. Getting one through uv." >&2
+      "$candidate" run --no-project --python 3.13 python "$SCRIPTS/interpreter.py"
+      return
+    fi
+  done
+  die "Python 3.8 or newer is required, but none was found. Run this command, and then try again:
+  curl -LsSf https://astral.sh/uv/install.sh | sh"
 }
 
 # prepare VENV FILE...: create the virtual environment VENV and install the requirements files.

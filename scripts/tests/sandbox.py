@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 import environment
+from interpreter import interpreter_path
 from nodekit.system import ports
 from testkit.cluster.ports import EVEN_PORTS
 from testkit.cluster.waiting import TIMEOUT_SCALE
@@ -40,7 +41,7 @@ FIRST_TEST_PORT = 9_000
 LONG_TIMEOUTS = {"LOCK_MANAGER_ELECTION_TIMEOUT_MS": "2000"}
 # The environment variable STUB_<NODE ID> selects a failure mode: exit, unready or ignore-sigterm.
 STUB_MAIN = """
-import http.server, os, signal, ssl, sys, threading
+import http.server, os, signal, socketserver, ssl, sys, threading
 flags = dict(flag.lstrip("-").partition("=")[::2] for flag in sys.argv[1:])
 print("stub", flags["id"], "is starting", flush=True)
 mode = os.environ.get("STUB_" + flags["id"].upper(), "serve")
@@ -62,9 +63,13 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def log_message(self, *_):
         pass
 
+# HTTPServer would call getfqdn, which can take over 30 s on macOS.
+class Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+
 def serve(address):
     host, port = address.split(":")
-    server = http.server.ThreadingHTTPServer((host, int(port)), Handler)
+    server = Server((host, int(port)), Handler)
     if "secure-app-py" in __file__:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(os.environ["STUB_CERT"])
@@ -147,7 +152,7 @@ def create_linked_venv(root: Path) -> None:
     venv = root / ".venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(venv)], check=True)
     site_packages = subprocess.check_output(
-        [environment.interpreter_path(venv), "-c", "import site; print(site.getsitepackages()[0])"],
+        [interpreter_path(venv), "-c", "import site; print(site.getsitepackages()[0])"],
         text=True,
     )
     Path(site_packages.strip(), "linked.pth").write_text("\n".join(site.getsitepackages()) + "\n")

@@ -14,7 +14,7 @@ import pytest
 
 from nodekit.system import ports, process_control
 from port_conflicts import describe_conflict
-from scripts.tests.sandbox import SCRIPTS, Sandbox
+from scripts.tests.sandbox import Sandbox
 
 pytestmark = [
     pytest.mark.cluster,
@@ -238,33 +238,6 @@ def test_invalid_arguments_print_usage(sandbox: Sandbox, script: str) -> None:
         result = sandbox.run(script, *arguments)
         assert result.returncode == 2, arguments
         assert f"usage: {script} [all|lock|queue|cache|secure]" in result.stderr
-
-
-@pytest.mark.parametrize("set_python_variable", [True, False], ids=["from PYTHON", "from PATH"])
-def test_old_python_is_reported_with_its_version(tmp_path: Path, set_python_variable: bool) -> None:
-    root = tmp_path / "old python"
-    (root / "scripts").mkdir(parents=True)
-    for name in ("lib.sh", "start.sh"):
-        shutil.copy(SCRIPTS / name, root / "scripts")
-    bin_dir = tmp_path / "bin"
-    bin_dir.mkdir()
-    fake_python = bin_dir / "python3"
-    fake_python.write_text("#!/bin/sh\necho '3.8 is too old'\n")
-    fake_python.chmod(0o755)
-    for tool in ("bash", "dirname"):
-        (bin_dir / tool).symlink_to(str(shutil.which(tool)))
-    result = subprocess.run(
-        ["bash", str(root / "scripts" / "start.sh")],
-        env={"PATH": str(bin_dir)} | ({"PYTHON": str(fake_python)} if set_python_variable else {}),
-        capture_output=True,
-        text=True,
-        timeout=20,
-        check=False,
-    )
-    assert result.returncode == 1
-    assert "Python 3.11 or newer is required" in result.stderr
-    assert "3.8 is too old" in result.stderr
-    assert not (root / ".venv").exists()
 
 
 def test_invalid_port_base_is_reported_without_traceback(sandbox: Sandbox) -> None:
