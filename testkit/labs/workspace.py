@@ -10,6 +10,7 @@ import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from string import Template
+from textwrap import indent
 from typing import Final
 
 from testkit.fixtures.services import LAYOUTS
@@ -36,6 +37,20 @@ _GRADER_FILES: Final = (
     "vendor/*",
     "visualize/*",
 )
+# The scripts that create the copy's environment, and the modules that they import.
+_INSTALLER_FILES: Final = (
+    "scripts/environment.py",
+    "scripts/interpreter.py",
+    "scripts/lab_environment.py",
+    "scripts/nodekit_modules.py",
+    "scripts/processes.py",
+    "nodekit/__init__.py",
+    "nodekit/cli/__init__.py",
+    "nodekit/cli/layouts.py",
+    "nodekit/deployment/__init__.py",
+    "nodekit/deployment/units.py",
+    "nodekit/system/*",
+)
 _SCENARIO_FILES: Final = ("scenarios/*", "sim/harness.py", "sim/view.py", "*_support/**/*")
 
 
@@ -46,6 +61,7 @@ def _select_files(lab: Lab) -> Iterator[Path]:
         f"{lab.import_root}/{LAYOUTS[lab.service].package}/**/*",
         f"testkit/labs/stages/{lab.name}.py",
         *(f"testkit/{pattern}" for pattern in _GRADER_FILES),
+        *_INSTALLER_FILES,
     ]
     if lab.uses_scenarios:
         patterns += [f"{lab.directory}/tests/{pattern}" for pattern in _SCENARIO_FILES]
@@ -75,11 +91,10 @@ def render_handout(lab: Lab) -> str:
     )
 
 
-def _render_requirements(lab: Lab) -> str:
-    """Return the service's requirements, plus the package that stops the nodes on Windows."""
-    test_pins = (ROOT / "testkit" / "requirements.txt").read_text(encoding="utf-8").splitlines()
-    (psutil_pin,) = (line for line in test_pins if line.startswith("psutil"))
-    return f"-r {lab.directory}/requirements.txt\n{psutil_pin}\n"
+def _render_command(summary: str, *lines: str) -> bytes:
+    """Return a script that starts on the student's own Python, and ends with `lines`."""
+    body = indent("\n".join(lines), "    ")
+    return _fill_template("command.template", summary=summary, body=body).encode()
 
 
 def build_files(lab: Lab) -> dict[str, bytes]:
@@ -92,8 +107,17 @@ def build_files(lab: Lab) -> dict[str, bytes]:
     for file in lab.files:
         files[file.path] = remove_solution(files[file.path].decode("utf-8-sig"), file).encode()
     files["README.md"] = render_handout(lab).encode()
-    files["check.py"] = _fill_template("check.template", number=lab.number).encode()
-    files["requirements.txt"] = _render_requirements(lab).encode()
+    files["check.py"] = _render_command(
+        "Grade this lab. README.md describes the task.",
+        "lab_environment.enter()",
+        "from testkit.labs.grader import main\n",
+        f"sys.exit(main({lab.number}))",
+    )
+    files["cluster.py"] = _render_command(
+        "Run a cluster on your code until Ctrl-C is pressed. See `--help`.",
+        f'lab_environment.run(ROOT / "{lab.import_root}/main.py", "dev", *sys.argv[1:])',
+    )
+    files["requirements.txt"] = files[f"{lab.directory}/requirements.txt"]
     return files
 
 

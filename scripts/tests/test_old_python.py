@@ -1,0 +1,189 @@
+"""The scripts and the exported labs get a supported Python on a machine that lacks one."""
+
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+
+import interpreter
+from scripts.tests.laptop import Laptop, find_pyenv_python, find_uv, serve_downloads
+from scripts.tests.sandbox import ROOT, SCRIPTS, free_port_base, stub_sandbox
+from testkit.labs import workspace
+from testkit.labs.catalog import LABS
+
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.cluster,
+    pytest.mark.skipif(sys.platform != "linux", reason="serves a Python for Linux"),
+]
+PWSH = shutil.which("pwsh") or ""
+SHELLS = [
+    pytest.param("bash", "sh", id="bash"),
+    pytest.param(PWSH, "ps1", id="pwsh", marks=pytest.mark.skipif(not PWSH, reason="needs pwsh")),
+]
+
+
+@pytest.fixture(scope="module")
+def downloads(tmp_path_factory):
+    with serve_downloads(tmp_path_factory.mktemp("downloads")) as variables:
+        yield variables
+
+
+@pytest.fixture
+def laptop(tmp_path):
+    return Laptop(tmp_path)
+
+
+@pytest.fixture
+def scripts(tmp_path):
+    """Provide a copy of the scripts, for tests that need no service."""
+    ignore = shutil.ignore_patterns("tests", "__pycache__")
+    return shutil.copytree(SCRIPTS, tmp_path / "tugas é" / "scripts", ignore=ignore)
+
+
+def find_python(laptop, scripts, shell="bash", suffix="sh"):
+    function = {"sh": "find_python", "ps1": "Find-Python"}[suffix]
+    return laptop.run(shell, "-c", f". '{scripts}/lib.{suffix}'; {function}")
+
+
+def assert_is_downloaded(laptop, result):
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith(str(laptop.home / ".local/share/uv/python"))
+    assert not interpreter.probe(result.stdout.strip()).defect
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+def test_start_needs_only_an_old_python(laptop, downloads, tmp_path, shell, suffix):
+    minor = {"sh": 8, "ps1": 10}[suffix]
+    laptop.add_program("python3", find_pyenv_python(minor))
+    with stub_sandbox(tmp_path / "tugas é") as sandbox:
+        shutil.rmtree(sandbox.root / ".venv")
+        (sandbox.root / "queue-py/requirements.txt").write_text("linked\n")
+        laptop.variables |= downloads | {"PORT_BASE": str(sandbox.port_base)}
+        start = (shell, sandbox.root / f"scripts/start.{suffix}", "queue")
+        result = laptop.run(*start)
+        assert result.returncode == 0, result.stderr
+        assert f"but 3.{minor} is too old. Getting one through uv." in result.stderr
+        assert len(sandbox.pids("queue")) == 3
+        assert (sandbox.root / f".run/uv-{interpreter.UV_VERSION}/bin/uv").exists()
+        # No profile is written, and no program is added to a directory that may be on the PATH.
+        assert {path.name for path in laptop.home.iterdir()} <= {".cache", ".config", ".local"}
+        assert not (laptop.home / ".local/bin").exists()
+        assert laptop.run(*start).stderr == ""
+
+
+def test_uv_is_installed_with_the_pip_of_a_venv(laptop, downloads, scripts):
+    laptop.add_bare_python(find_pyenv_python(10), has_venv=True)
+    laptop.variables |= downloads | {"PIP_REQUIRE_VIRTUALENV": "1", "PIP_USER": "1"}
+    assert_is_downloaded(laptop, find_python(laptop, scripts))
+
+
+def test_users_uv_replaces_a_missing_venv_module(laptop, downloads, scripts):
+    laptop.add_bare_python(sys.executable, has_venv=False)
+    laptop.add_program("uv", find_uv())
+    laptop.variables |= downloads
+    result = find_python(laptop, scripts)
+    assert_is_downloaded(laptop, result)
+    assert "has no venv module" in result.stderr
+    assert not (scripts.parent / ".run").exists()
+
+    laptop.variables["UV_OFFLINE"] = "1"
+    assert find_python(laptop, scripts).stdout == result.stdout
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+def test_supported_python_is_preferred_to_a_download(laptop, scripts, shell, suffix):
+    laptop.add_program("python3", find_pyenv_python(9))
+    laptop.add_program("python3.12", find_pyenv_python(12))
+    result = find_python(laptop, scripts, shell, suffix)
+    assert (result.stdout.strip(), result.stderr) == (str(find_pyenv_python(12)), "")
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+def test_selected_python_is_not_replaced(laptop, scripts, shell, suffix):
+    laptop.add_program("python3", sys.executable)
+    laptop.variables["PYTHON"] = str(find_pyenv_python(8))
+    result = laptop.run(shell, scripts / f"start.{suffix}")
+    assert result.returncode == 1
+    assert "Python 3.11 or newer is required" in result.stderr
+    assert "3.8 is too old" in result.stderr
+    assert not (scripts.parent / ".venv").exists()
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+@pytest.mark.parametrize("minor", [None, 8])
+def test_offline_machine_gets_one_command(laptop, scripts, shell, suffix, minor):
+    if minor:
+        laptop.add_program("python3", find_pyenv_python(minor))
+    result = laptop.run(shell, scripts / f"start.{suffix}")
+    assert result.returncode == 1
+    assert result.stderr.endswith(":\n  curl -LsSf https://astral.sh/uv/install.sh | sh\n")
+    assert not list(scripts.parent.glob(".*/*"))
+
+
+def test_failed_download_gets_one_command(laptop, scripts):
+    laptop.add_program("python3", find_pyenv_python(10))
+    laptop.add_program("uv", find_uv())
+    result = find_python(laptop, scripts)
+    assert result.returncode == 1
+    assert result.stderr.endswith(f':\n  "{laptop.bin}/uv" python install 3.13\n')
+
+
+@pytest.mark.parametrize(
+    ("platform", "program", "minor", "has_pip", "remedy"),
+    [
+        ("win32", "winget", 9, True, "winget install --id Python.Python.3.13"),
+        ("darwin", "brew", 9, True, "brew install python@3.13"),
+        ("darwin", "curl", 9, True, "curl -LsSf https://astral.sh/uv/install.sh | sh"),
+        ("linux", "dnf", 9, True, "sudo dnf install python3.12"),
+        ("linux", "apt-get", 12, True, "sudo apt-get install python3.12-venv"),
+        ("linux", "apt-get", 10, False, "sudo apt-get install python3.10-venv"),
+        ("linux", "apt-get", 10, True, "curl -LsSf https://astral.sh/uv/install.sh | sh"),
+    ],
+)
+def test_remedy_fits_the_system(monkeypatch, platform, program, minor, has_pip, remedy):
+    python = interpreter.Interpreter("python3", minor, has_venv=False, has_pip=has_pip)
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", platform)
+        patch.setattr(shutil, "which", lambda name, **_: name if name == program else None)
+        assert interpreter.choose_remedy([python]) == remedy
+
+
+def test_uv_has_one_pinned_version():
+    assert f"uv=={interpreter.UV_VERSION}\n" in (ROOT / ".ci/requirements-uv.txt").read_text()
+
+
+def test_exported_lab_needs_only_an_old_python(laptop, downloads, tmp_path):
+    lab, directory = LABS[4], tmp_path / "tugas é"
+    workspace.write_files(workspace.build_files(lab), directory)
+    # Without a pin that is missing, any supported Python would count as complete.
+    (directory / "requirements.txt").write_text("linked==1\n")
+    laptop.add_program("python3", find_pyenv_python(8))
+    laptop.variables |= downloads
+    check, cluster = re.findall(r"^python3 .*", (directory / "README.md").read_text(), re.MULTILINE)
+    result = laptop.run(*check.split(), cwd=directory)
+    assert "Getting one through uv." in result.stderr
+    assert (result.returncode, "Broken rule" in result.stdout) == (1, True), result.stderr
+
+    for file in lab.files:
+        shutil.copy(ROOT / file.path, directory / file.path)
+    with subprocess.Popen(
+        [*cluster.split(), f"--port={free_port_base()}"],
+        cwd=directory,
+        env=laptop.variables,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+        try:
+            assert any("is ready. Press Ctrl-C" in line for line in process.stdout)
+            _name, url = next(process.stdout).split()
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as page:
+                assert b"<html" in page.read()
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.communicate()
+    assert process.returncode == 0
