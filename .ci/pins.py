@@ -15,25 +15,22 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from urllib.parse import quote
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "scripts"))
 
-from environment import MIN_PYTHON  # noqa: E402 - scripts/ is not a package
+from interpreter import MIN_PYTHON  # noqa: E402 - scripts/ is not a package
 
 TOOL_DIRECTORIES = (".ci", "docs/site", "testkit", "testkit/bench")
 
 # A requirements file cannot state which Python it needs, so on an old one pip would report some pin
-# as missing. Instead, the first requirement is a missing file whose path is the explanation. No
-# index is searched for a URL requirement, and PyPI refuses names from the standard library. Only
-# root could create the file, because the asterisks make its name invalid on Windows. The last
-# segment of the path must have no dot, or uv rejects it as an unknown type of archive.
+# as missing. Instead, the first requirement has a version that is the explanation. PyPI cannot host
+# a local version, so nothing can satisfy it. A URL would not do, because uv opens it despite the
+# marker.
 _VERSION = ".".join(map(str, MIN_PYTHON))
-_ADVICE = f"*** Python {_VERSION} or newer is needed. Get it from www.python.org/downloads ***"
 PYTHON_CHECK = (
     f"# The next line installs nothing. It makes pip explain the need for Python {_VERSION}.\n"
-    f"sys @ file:///{quote(_ADVICE, safe='*/')} ; python_version < '{_VERSION}'\n"
+    f"aiosignal==0+python.{_VERSION}.or.newer.is.needed ; python_version < '{_VERSION}'\n"
 )
 
 

@@ -33,7 +33,8 @@ def pins() -> list[str]:
         {
             line.partition(";")[0].strip()
             for line in lines
-            if line.strip() and not line.startswith(("#", "sys @ "))  # See PYTHON_CHECK in pins.py.
+            # A local version is not a real package. See PYTHON_CHECK in pins.py.
+            if line.strip() and not line.startswith("#") and "==0+" not in line
         }
     )
 

@@ -24,7 +24,8 @@ if __name__ == "__main__":
     if sys.version_info < MIN_PYTHON:
         sys.exit(
             f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}. "
-            "Get it from https://www.python.org/downloads/ and install the requirements with it."
+            "Get it from https://www.python.org/downloads/, or install uv and replace `python` "
+            f'with: uv run --no-project --python 3.13 --with-requirements "{REQUIREMENTS}"'
         )
 
     # A subcommand keeps the default handlers, so that an interrupted one does not report success.

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.tests.laptop import find_pyenv_python
+
 ROOT = Path(__file__).resolve().parents[2]
 # The directory of each main.py, and the package and module that it imports.
 ENTRY_POINTS = (
@@ -69,9 +71,10 @@ def test_missing_dependency_is_reported_with_the_install_command(
 @pytest.mark.parametrize("minor", [8, 9, 10])
 @pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
 def test_old_python_is_reported(directory: str, package_name: str, module: str, minor: int) -> None:
-    message = _failure_message(_find_old_python(minor), ROOT / directory / "main.py")
+    message = _failure_message(find_pyenv_python(minor), ROOT / directory / "main.py")
     assert "Python 3.11 or newer" in message
     assert "python.org/downloads" in message
+    assert Path(message.partition("--with-requirements ")[2].strip('"')).is_file()
 
 
 @pytest.mark.full
@@ -80,17 +83,11 @@ def test_old_python_is_reported(directory: str, package_name: str, module: str, 
     [("distributed-lock-py", 8), ("queue-py", 9), ("cache-py", 10), ("secure-app-py", 10)],
 )
 def test_pip_reports_old_python_as_the_manual_quotes(directory: str, minor: int) -> None:
-    pip = [_find_old_python(minor), "-m", "pip", "install", "--no-index"]
-    message = _failure_message(*pip, "-r", ROOT / directory / "requirements.txt")
-    assert "Python 3.11 or newer" in message
-    assert message.rpartition("] ")[2] in (ROOT / "docs/troubleshooting.md").read_text("utf-8")
-
-
-def _find_old_python(minor: int) -> Path:
-    python = next(Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python3"), None)
-    if python is None:
-        pytest.skip(f"pyenv has no Python 3.{minor}")
-    return python
+    pip = [find_pyenv_python(minor), "-m", "pip", "install", "--no-index"]
+    pip += ["-r", ROOT / directory / "requirements.txt"]
+    message = subprocess.run(pip, capture_output=True, text=True).stderr.splitlines()[-1]
+    assert "python.3.11.or.newer.is.needed" in message
+    assert message.removeprefix("ERROR: ") in (ROOT / "docs/troubleshooting.md").read_text("utf-8")
 
 
 def _failure_message(*command: str | Path) -> str:
