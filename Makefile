@@ -98,13 +98,13 @@ docs: $(LINT_READY) ## Build the documentation site into .run/site. Any warning 
 	NO_MKDOCS_2_WARNING=1 $(LINT) -m mkdocs build --strict
 
 test: ## Run the quick tests: [ARGS="--full"] [ARGS="queue-py -k recovery"]
-	./scripts/test.sh $(ARGS)
+	bash scripts/test.sh $(ARGS)
 
 # Tracing slows all processes down, so the tests get longer timeouts.
 coverage: export COVERAGE_FILE := $(CURDIR)/.run/coverage/data
 coverage: full-environment ## Measure branch coverage, also in nodes and commands: [ARGS="--full queue-py"]
 	rm -rf .run/coverage
-	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" TEST_TIMEOUT_SCALE=3 ./scripts/test.sh --timeout=600 $(ARGS)
+	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" TEST_TIMEOUT_SCALE=3 bash scripts/test.sh --timeout=600 $(or $(ARGS),.)
 	.venv/bin/python -m coverage combine --quiet
 	.venv/bin/python -m coverage report
 	.venv/bin/python -m coverage html
@@ -126,14 +126,14 @@ exercise: environment ## Find a deliberate bug: make exercise 7, then "7 check" 
 	@.venv/bin/python -m testkit.exercise $(ARGUMENTS)
 
 lab: ## Write part of a protocol: make lab 1, then "1 check"; for lecturers, "1 export" and "1 grade DIR=submissions"
-	@./scripts/lab.sh --called="make lab" $(ARGUMENTS) $(if $(filter grade,$(ARGUMENTS)),$(if $(DIR),"$$DIR"))
+	@bash scripts/lab.sh --called="make lab" $(ARGUMENTS) $(if $(filter grade,$(ARGUMENTS)),$(if $(DIR),"$$DIR"))
 
 story: ## Replay a scenario step by step: make story figure-8 or FILE [HTML=page.html]; make story lists them.
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv "$${SERVICE_REQUIREMENTS[@]}"
 	@.venv/bin/python -m testkit.story $(ARGUMENTS) $(if $(FILE),"$(FILE)") $(if $(HTML),--html "$(HTML)") $(ARGS)
 
-playground: ## Drive the four protocols by clicking in a browser: [PORT=8400]
-	@./scripts/playground.sh $(if $(PORT),--port "$(PORT)")
+playground: ## Drive the protocols by clicking in a browser: [PORT=8400]
+	@bash scripts/playground.sh $(if $(PORT),--port "$(PORT)")
 
 bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
 	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
@@ -158,13 +158,13 @@ windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k r
 	  --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
 
 start: ## Start all clusters, or one: [SERVICE=lock]
-	./scripts/start.sh $(SERVICE)
+	bash scripts/start.sh $(SERVICE)
 
 stop: ## Stop all clusters, or one: [SERVICE=lock]
-	./scripts/stop.sh $(SERVICE)
+	bash scripts/stop.sh $(SERVICE)
 
 demo: ## Run the walkthrough: [SERVICE=lock]
-	./scripts/demo.sh $(SERVICE)
+	bash scripts/demo.sh $(SERVICE)
 
 pictures: full-environment ## Take the screenshots for the manuals: [SERVICE=lock] [SERVICE=playground]
 	.venv/bin/python -m testkit.pictures $(SERVICE)

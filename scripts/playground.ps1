@@ -1,6 +1,6 @@
 <#
 .SYNOPSIS
-Drive the four protocols by clicking in a browser.
+Drive the protocols by clicking in a browser.
 
 .DESCRIPTION
 usage: playground.ps1 [-Port N]

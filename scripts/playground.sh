@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Drive the four protocols by clicking in a browser. This is the same as `make playground`.
+# Drive the protocols by clicking in a browser. This is the same as `make playground`.
 # usage: playground.sh [--port N]
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh

@@ -13,6 +13,7 @@ BASH_SCRIPTS = [*sorted(SCRIPTS.glob("*.sh")), ROOT / ".ci/run", ROOT / ".ci/rel
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no executable bit")
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="a ZIP file may have lost the bits")
 @pytest.mark.parametrize("path", BASH_SCRIPTS, ids=lambda path: path.name)
 def test_script_is_executable(path: Path) -> None:
     if path.name != "lib.sh":
@@ -45,3 +46,7 @@ def test_make_installs_shellcheck_if_missing(tmp_path: Path) -> None:
         *("-x", "scripts/lib.sh", ".ci/lib.sh", ".ci/run", ".ci/release"),
         *("nodekit/deployment/templates/*.sh", "deploy/tests/*.sh"),
     ]
+
+
+def test_make_needs_no_run_bits() -> None:
+    assert "./scripts/" not in (ROOT / "Makefile").read_text("utf-8")
