@@ -95,7 +95,7 @@ install_tools() {
   for tool in shellcheck curl openssl make; do
     command -v "$tool" >/dev/null || missing+=("$tool")
   done
-  find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)
+  UV_PYTHON_DOWNLOADS=never find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)
   # nftables, Prometheus, Redis, nginx, HAProxy, a C compiler, faketime, Chromium and PowerShell
   # are optional. Tests that need a missing one are skipped.
   if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
@@ -219,9 +219,16 @@ lint() {
   PATH=$PATH:$ROOT/.run/actionlint/bin step_with actionlint make workflows
 }
 
-# Run the README's test command, and then install the packages of the `full` tests.
+check_slow_files() {
+  # shellcheck disable=SC2046  # Each word is a path.
+  ./scripts/test.sh -m "not full" $(sed 's/#.*//' testkit/slow-tests.txt)
+}
+
+# Run the README's test command and the files that it leaves out. Then install the packages of the
+# `full` tests.
 run_quick_suite() {
   step ./scripts/test.sh
+  step check_slow_files
   kill -0 "$background_pid" 2>/dev/null || finish_background # Report a failed linter early.
   timed preinstall "$VENV" "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}"
 }

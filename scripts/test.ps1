@@ -5,8 +5,9 @@ Run the tests.
 .DESCRIPTION
 usage: test.ps1 [--full] [pytest arguments]
 
-The default is the quick suite. --full adds browsers, third-party clients, the commands in the
-manuals and the long simulations. Paths are relative to the repository's root.
+The default is the quick suite. Unless a path is given, it leaves out testkit\slow-tests.txt.
+--full adds browsers, third-party clients, the commands in the manuals and the long simulations.
+Paths are relative to the repository's root.
 
 $env:TEST_WORKERS is the number of test processes. The default is 4, because tests of real nodes
 spend much of their time waiting. 0 runs all tests in one process, which --pdb and -s require.
@@ -32,7 +33,7 @@ try {
     $arguments = @('-m', 'pytest', '-q', '--durations=15', '--durations-min=1')
     $arguments += @('-n', $workers, '--dist', 'loadfile', '--no-loadscope-reorder')
     $arguments += @('--max-worker-restart=0', '-p', 'testkit.hangs', '--hypothesis-profile=ci')
-    $arguments += @('-p', 'testkit.ordering', '-p', 'testkit.gc_pauses', '-p', 'testkit.selection', "--suite=$suite")
+    $arguments += @('-p', 'testkit.ordering', '-p', 'testkit.gc_pauses', '-p', 'testkit.selection', "--suite=$suite", '--skip-slow')
     $arguments += @($args | Where-Object { $_ -ne '--full' })
     & $VenvPython @arguments
     $exitCode = $LASTEXITCODE

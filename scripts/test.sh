@@ -3,8 +3,8 @@
 # usage: test.sh [--full] [pytest arguments]
 # Example: test.sh queue-py -k recovery
 #
-# The default is the quick suite. --full adds browsers, third-party clients, the commands in the
-# manuals and the long simulations.
+# The default is the quick suite. Unless a path is given, it leaves out testkit/slow-tests.txt.
+# --full adds browsers, third-party clients, the commands in the manuals and the long simulations.
 #
 # TEST_WORKERS is the number of test processes. The default is 3 on up to two cores, and otherwise 4.
 # 0 runs all tests in one process, which --pdb and -s require.
@@ -21,7 +21,8 @@ for argument in "$@"; do
 done
 [ "$suite" = quick ] || requirements+=("$ROOT/testkit/requirements-full.txt")
 
-prepare "$VENV" "${requirements[@]}"
+# The tests compile the modules that they import, which are a small part of what pip would compile.
+PIP_COMPILE=0 prepare "$VENV" "${requirements[@]}"
 cd "$ROOT"
 # The tests start hundreds of nodes. Without cached bytecode, each would compile its service again.
 unset PYTHONDONTWRITEBYTECODE
@@ -34,4 +35,4 @@ exec "$VENV/bin/python" -m testkit.supervisor \
   "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
   -n "${TEST_WORKERS:-$workers}" --dist loadfile --no-loadscope-reorder --max-worker-restart=0 \
   -p testkit.ordering -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection -p testkit.hangs \
-  --hypothesis-profile=ci "--suite=$suite" "$@"
+  --hypothesis-profile=ci "--suite=$suite" --skip-slow "$@"

@@ -43,7 +43,7 @@ jobs:
           ./scripts/start.sh all
           ./scripts/demo.sh all
           ./scripts/stop.sh all
-          ./scripts/test.sh
+          ./scripts/test.sh .
       - name: Run the walkthrough and the quick tests in Windows PowerShell 5.1
         if: runner.os == 'Windows'
         shell: powershell
@@ -54,7 +54,7 @@ jobs:
               & ".\scripts\$name.ps1" all
               if ($LASTEXITCODE) { exit $LASTEXITCODE }
           }
-          .\scripts\test.ps1
+          .\scripts\test.ps1 .
 
   # The gate for each change, and the release run on the schedule or on request.
   pipeline:

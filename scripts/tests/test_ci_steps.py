@@ -43,9 +43,11 @@ def test_resumed_run_starts_at_the_failed_step(tmp_path, failing, repeated):
     assert "broken work first" in resumed.stdout.partition("was resumed")[2]
 
 
-@pytest.mark.parametrize("name", ["gate-tests.txt", "client-tests.txt"])
+@pytest.mark.parametrize(
+    "name", [".ci/gate-tests.txt", ".ci/client-tests.txt", "testkit/slow-tests.txt"]
+)
 def test_listed_tests_exist(name):
-    lines = (ROOT / ".ci" / name).read_text("utf-8").splitlines()
+    lines = (ROOT / name).read_text("utf-8").splitlines()
     paths = [path for line in lines for path in line.partition("#")[0].split()]
     assert paths
     assert [path for path in paths if not (ROOT / path.partition("::")[0]).exists()] == []

@@ -1,6 +1,7 @@
 """The quick suite and the remaining tests together run every test exactly once."""
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -37,3 +38,26 @@ def test_suite_selects_tests_by_marker(tmp_path, suite, path, expected):
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert set(re.findall(r"::test_(\w+)", output)) == expected
     assert (tmp_path / "test_heavy.py.imported").exists() == ("heavy" in expected)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (["--suite=quick", "--skip-slow"], set()),
+        (["--suite=quick", "--skip-slow", "."], {"quick"}),
+        (["--suite=quick"], {"quick"}),
+        (["--suite=full", "--skip-slow"], {"quick", "slow"}),
+    ],
+)
+def test_slow_files_are_skipped_only_by_default(tmp_path, arguments, expected):
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = .\n")
+    (tmp_path / "test_mixed.py").write_text(MIXED)
+    (tmp_path / "kit").mkdir()
+    shutil.copy(ROOT / "testkit/selection.py", tmp_path / "kit")
+    (tmp_path / "kit/slow-tests.txt").write_text("# A comment.\ntest_mixed.py\n")
+    options = ["--disable-plugin-autoload", "-p", "kit.selection", "--collect-only", "-q"]
+    command = [sys.executable, "-m", "pytest", *options, *arguments]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
+    assert set(re.findall(r"::test_(\w+)", output)) == expected
+    assert ("1 slow files were left out" in output) == (not expected)

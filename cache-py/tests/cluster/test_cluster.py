@@ -18,7 +18,7 @@ from cache_support.processes import (
 )
 from testkit.cluster import Cluster, NodeView, Reply
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
@@ -93,6 +93,7 @@ async def test_walkthrough(tmp_path: Path) -> None:
         assert await cluster.terminate_all() == [0, 0, 0]
 
 
+@pytest.mark.full
 async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
     cluster = Cluster(argv(LONG_LEASE), 3, root=tmp_path)
     cluster.prepare()
@@ -114,6 +115,7 @@ async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
         cluster.close()
 
 
+@pytest.mark.full
 async def test_killing_all_nodes_loses_no_acknowledged_write(cluster: Cluster) -> None:
     async with cluster.client(0) as a, cluster.client(1) as b:
         for number in range(40):
@@ -139,6 +141,7 @@ async def test_killing_all_nodes_loses_no_acknowledged_write(cluster: Cluster) -
         assert recreated.json["version"] > 1  # Versions are not reused.
 
 
+@pytest.mark.full
 async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:
     # Use a long lease, so that no copy expires on a slow machine.
     long_lease = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
@@ -167,6 +170,7 @@ async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:
         assert after["writebacks"] - before["writebacks"] >= 3
 
 
+@pytest.mark.full
 async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
     def argv_with_wrong_peers(view: NodeView) -> list[str]:
         command = argv(LONG_LEASE)(view)
@@ -217,6 +221,7 @@ async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
         cluster.close()
 
 
+@pytest.mark.full
 async def test_offloaded_parsing_gives_same_results(cluster: Cluster) -> None:
     """Large bodies take a separate parsing path, which must accept and reject the same input."""
     item = {"key": "parts", "value": [{"n": n << 60} for n in range(5_000)]}
@@ -234,6 +239,7 @@ async def test_offloaded_parsing_gives_same_results(cluster: Cluster) -> None:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="SQLite has no such mode on Windows")
+@pytest.mark.full
 async def test_node_maps_no_file(tmp_path: Path) -> None:
     """On a full copy-on-write volume, a change of a mapped page would kill it with SIGBUS."""
     async with Cluster(argv(LONG_LEASE), 1, root=tmp_path / "a b?c#d%20") as cluster:

@@ -30,7 +30,7 @@ def _load_harness() -> ModuleType:
 
 
 harness = _load_harness()
-pytestmark = [pytest.mark.sim, pytest.mark.full]
+pytestmark = pytest.mark.sim
 
 
 def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
@@ -73,12 +73,14 @@ def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
         coverage.require(event, 1)
 
 
+@pytest.mark.full
 def test_power_failure_loses_no_acknowledged_write() -> None:
     coverage = run_many(harness.POWER, seeds(30))
     for event in ("fault_crash", "fault_power_cut", "fault_stop", "line M commit"):
         coverage.require(event, 10)
 
 
+@pytest.mark.full
 def test_membership_changes_preserve_consistency() -> None:
     coverage = run_many(harness.MEMBERS, seeds(30))
     for event in (
@@ -97,16 +99,19 @@ def test_membership_changes_preserve_consistency() -> None:
         coverage.require(event, 3)
 
 
+@pytest.mark.full
 def test_write_rejected_for_full_disk_has_no_effect() -> None:
     run_many(harness.FULL_DISKS, seeds(15)).require("rejected_disk_full", 10)
 
 
+@pytest.mark.full
 def test_invariants_hold_with_ttls_and_clock_jumps() -> None:
     coverage = run_many(harness.DEADLINES, seeds(30))
     for event in ("entry S expired", "entry EM expired", "entry U expired", "line S ttl_reached"):
         coverage.require(event, 1)
 
 
+@pytest.mark.full
 def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
     coverage = run_many(harness.FAILOVER, seeds(4))
     for event in (
@@ -122,20 +127,24 @@ def test_failover_loses_no_write_and_serves_no_stale_value() -> None:
         coverage.require(event, 3)
 
 
+@pytest.mark.full
 def test_canceled_write_never_takes_effect() -> None:
     coverage = run_many(harness.CANCELED_WRITES, seeds(2))
     for event in ("found_applied", "canceled", "failovers"):
         coverage.require(event, 3)
 
 
+@pytest.mark.full
 def test_failover_with_five_members() -> None:
     run_many(harness.FAILOVER_OF_FIVE, seeds(1)).require("failovers", 2)
 
 
+@pytest.mark.full
 def test_members_join_and_leave_a_cluster_with_backups() -> None:
     run_many(harness.REPLICATED_MEMBERS, seeds(2)).require("last_views", 3)
 
 
+@pytest.mark.full
 def test_simulation_is_deterministic() -> None:
     first, second = (run(harness.RACES, 7, fingerprint=True) for _ in range(2))
     assert first.fingerprint == second.fingerprint

@@ -14,7 +14,7 @@ from testkit.checkers import locks as lock_checker
 from testkit.cluster import NoReply, Reply, until
 from testkit.history import History
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 
 async def run_workload(client: RecordingClient, stop: asyncio.Event, names: tuple[str, ...]) -> int:
@@ -58,6 +58,7 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
     lock_checker.check(history).require()
 
 
+@pytest.mark.full
 async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
@@ -104,6 +105,7 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         assert (await eve_acquire).status == 200
 
 
+@pytest.mark.full
 async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path) -> None:
     async with make_cluster(tmp_path, extra_flags=("--snapshot_entries=40",)) as cluster:
         leader = await cluster.leader()
@@ -155,6 +157,7 @@ async def _local_holder_token(cluster: LockCluster, index: int) -> int | None:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no limit on open files")
+@pytest.mark.full
 async def test_idle_connections_to_peer_port_do_not_exhaust_descriptors(tmp_path: Path) -> None:
     async with make_cluster(tmp_path, size=1, open_files=128) as cluster, AsyncExitStack() as idle:
         await cluster.leader()
