@@ -5,7 +5,8 @@ import json
 import signal
 import threading
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
 
 import pytest
 
@@ -101,10 +102,11 @@ class StaleHandler(BaseHTTPRequestHandler):
 
 def test_wrong_responses_count_as_failures(checkout, tmp_path):
     routes = {"/acquire", "/produce", "/read", "/get"}
-    with ThreadingHTTPServer(("127.0.0.1", 0), StaleHandler) as server:
+    with ThreadingTCPServer(("127.0.0.1", 0), StaleHandler) as server:
+        server.daemon_threads = True
         threading.Thread(target=server.serve_forever).start()
         try:
-            command = f"{HEADLESS} --host http://127.0.0.1:{server.server_port}"
+            command = f"{HEADLESS} --host http://127.0.0.1:{server.server_address[1]}"
             with run_locust(checkout, command, tmp_path / "run") as wait_for:
                 wait_for(routes)
         finally:
