@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from testkit.playground.protocol import load_protocol
@@ -23,15 +23,21 @@ class Check:
         rule: The rule, as a sentence for the student.
         run: Records its events, and raises an exception if the rule is broken. The grader calls it
             a second time after a failure, in order to trace the code.
+        functions: The student's functions that must be wrong if this check is the first to fail.
+            It is empty if the rule or the failing call already names them.
     """
 
     rule: str
     run: Callable[[Recording], None]
+    functions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
     """A group of checks that needs only the functions of this stage and of the earlier ones.
+
+    Only the first failure is shown. A check of one rule therefore precedes every scenario that
+    depends on that rule, and a check of one function precedes those of its callers.
 
     With `needs_all`, it runs only if all earlier stages have passed.
     """
@@ -39,6 +45,12 @@ class Stage:
     title: str
     checks: Sequence[Check]
     needs_all: bool = False
+
+
+def checks_of(functions: str | tuple[str, ...], *checks: Check) -> list[Check]:
+    """Return the checks, marked so that a failure names the given function or functions."""
+    names = (functions,) if isinstance(functions, str) else functions
+    return [replace(check, functions=names) for check in checks]
 
 
 def require(condition: object, problem: str) -> None:

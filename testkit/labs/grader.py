@@ -23,6 +23,10 @@ from testkit.sim.loading import ROOT, load
 from testkit.visualize import Recording, page, trace_code
 
 FAILURE_PAGE: Final = "failure.html"
+CHECK_OPTIONS: Final = {
+    "--no_browser": "do not open the failure",
+    "--debug": "show all prints, and set no time limit",
+}
 
 
 class Grade(msgspec.Struct):
@@ -99,7 +103,7 @@ class _Grader:
         recording = self._new_recording()
         try:
             live_cluster.run(self._lab, recording)
-        except AssertionError as error:
+        except (AssertionError, CheckTimeout) as error:
             self._record_failure(recording, live_cluster.RULE, error)
             self.recording = recording
             return "failed"
@@ -116,12 +120,14 @@ class _Grader:
                     check.run(recording)
             except (Exception, SystemExit, CheckTimeout) as error:  # noqa: BLE001 - it is reported
                 self._has_timed_out = isinstance(error, CheckTimeout)
-                self._record_failure(recording, check.rule, error)
+                self._record_failure(recording, check.rule, error, check.functions)
         if not recording.frames:
             recording.frame("the check ends", {})
         return recording
 
-    def _record_failure(self, recording: Recording, rule: str, error: BaseException) -> None:
+    def _record_failure(
+        self, recording: Recording, rule: str, error: BaseException, functions: tuple[str, ...] = ()
+    ) -> None:
         """Describe the error, with the student's innermost line if the error passed through one."""
         frames = traceback.extract_tb(error.__traceback__)
         own_frames = [frame for frame in frames if Path(frame.filename) in self._files]
@@ -135,12 +141,18 @@ class _Grader:
             # A wrong return value raises the error in the caller.
             own_frames = own_frames or ([] if isinstance(error, SyntaxError) else frames)
         has_crashed = own_frames and not isinstance(error, AssertionError)
-        heading = "Stopped while checking" if has_crashed else "Broken rule"
+        if isinstance(error, CheckTimeout):
+            heading = "Time limit reached while checking"
+        else:
+            heading = "Stopped while checking" if has_crashed else "Broken rule"
         lines = [f"{heading}: {rule}", f"Observed: {problem}"]
         lines += [
             f"At {Path(frame.filename).name}, line {frame.lineno}, in {frame.name}: {frame.line}"
             for frame in own_frames[-1:]
         ]
+        lab_functions = [name for file in self._lab.files for name in file.functions]
+        if functions and not (own_frames and own_frames[-1].name in lab_functions):
+            lines.append(f"Look at: {', '.join(functions)}")
         recording.failure = "\n".join([*lines, *getattr(error, "__notes__", ())])
 
 
@@ -153,10 +165,8 @@ def _has_browser() -> bool:
 def main(number: int) -> int:
     """Grade lab `number`. Return 0 if all stages pass, and 1 otherwise."""
     parser = argparse.ArgumentParser(description="Grade this lab. README.md describes the task.")
-    parser.add_argument("--no_browser", action="store_true", help="do not open the failure")
-    parser.add_argument(
-        "--debug", action="store_true", help="show all prints, and set no time limit"
-    )
+    for option, description in CHECK_OPTIONS.items():
+        parser.add_argument(option, action="store_true", help=description)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the result to FILE")
     args = parser.parse_args()
     lab = LABS[number - 1]

@@ -13,6 +13,10 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 
 CHECK_TIMEOUT_S: Final = 15.0 * TIMEOUT_SCALE  # A correct solution needs under a second per check.
 MAX_OUTPUT_CHARACTERS: Final = 1_500
+SLOW_MACHINE_ADVICE: Final = (
+    "If this machine is slow or busy, set the environment variable "
+    f"TEST_TIMEOUT_SCALE={3 * TIMEOUT_SCALE:g} and try again."
+)
 
 
 class CheckTimeout(BaseException):
@@ -30,7 +34,9 @@ class _OutputTail(io.StringIO):
 
 
 def _interrupt(*_: object) -> None:
-    raise CheckTimeout(f"no result after {CHECK_TIMEOUT_S:g} s. Look for an endless loop.")
+    raise CheckTimeout(
+        f"no result after {CHECK_TIMEOUT_S:g} s. Look for an endless loop. {SLOW_MACHINE_ADVICE}"
+    )
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -14,12 +15,15 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.services import LAYOUTS, TOKEN
 from testkit.labs.catalog import Lab
 from testkit.labs.checks import require
+from testkit.labs.limits import SLOW_MACHINE_ADVICE, CheckTimeout
 from testkit.sim.loading import ROOT
 from testkit.visualize import Recording
 
 RULE: Final = "Real nodes that run your code start, and respond correctly to HTTP requests."
 TIMEOUT_S: Final = 40.0 * TIMEOUT_SCALE
 USER_TOKEN: Final = "token-user-ABC"
+# testkit.cluster reports an expired deadline as an AssertionError, with one of these phrases.
+_DEADLINE_MESSAGE: Final = re.compile(r"timed out after [\d.]+ s|within [\d.]+ s")
 
 
 class _Session:
@@ -43,9 +47,8 @@ class _Session:
                     else client.post(path, body, timeout_s=TIMEOUT_S)
                 )
             if not isinstance(reply, Reply):
-                raise ConnectionError(
-                    f"{self._names[node]} did not respond to {path}: {reply.reason}"
-                )
+                error_type = TimeoutError if reply.kind == "timeout" else ConnectionError
+                raise error_type(f"{self._names[node]} did not respond to {path}: {reply.reason}")
             self._recording.note(f"{self._names[node]} responds: {reply.status} {reply.text}")
             self._recording.frame(
                 f"GET {path}" if body is None else f"POST {path} {json.dumps(body)}",
@@ -154,10 +157,18 @@ async def _run_in(directory: Path, lab: Lab, recording: Recording) -> None:
             for line in node.log.read_text(encoding="utf-8", errors="replace").splitlines()[-15:]:
                 recording.note(f"{name}: {line}")
         recording.frame("the last lines of the nodes' logs", {})
-        raise AssertionError(str(error) or f"no result after {TIMEOUT_S:g} s") from error
+        problem = str(error) or f"no result after {TIMEOUT_S:g} s."
+        if isinstance(error, TimeoutError) or _DEADLINE_MESSAGE.search(problem.splitlines()[0]):
+            raise CheckTimeout(f"{problem}\n{SLOW_MACHINE_ADVICE}") from error
+        raise AssertionError(problem) from error
 
 
 def run(lab: Lab, recording: Recording) -> None:
-    """Start the lab's service on free ports and send the requests, or raise AssertionError."""
+    """Start the lab's service on free ports and send the requests.
+
+    Raises:
+        AssertionError: A node has crashed, or a response is wrong.
+        CheckTimeout: A time limit was reached, which can also happen with correct code.
+    """
     with tempfile.TemporaryDirectory(prefix="lab-", ignore_cleanup_errors=True) as directory:
         asyncio.run(_run_in(Path(directory), lab, recording))

@@ -6,47 +6,25 @@ import os
 import re
 import subprocess
 import sys
-import textwrap
-import tomllib
 import zipfile
-from pathlib import Path
 
 import pytest
 
 from testkit import mutations
-from testkit.labs import workspace
+from testkit.labs import live_cluster, workspace
 from testkit.labs.catalog import LABS, LabFile
+from testkit.labs.limits import CheckTimeout
 from testkit.labs.skeleton import SkeletonError, remove_solution
 from testkit.sim.loading import ROOT
+from testkit.tests.lab_files import OTHER_SOLUTIONS, filled_files, original_files
+from testkit.visualize import Recording
 
-OTHER_SOLUTIONS = tomllib.loads(Path(__file__).with_name("lab_solutions.toml").read_text("utf-8"))
 ELECTION, REPLICATION, DEADLOCK, RING, MESI, ACCESS = LABS
 each_lab = pytest.mark.parametrize("lab", LABS, ids=lambda lab: lab.name)
 
 
 def runs_grader(test):
     return pytest.mark.full(pytest.mark.cluster(test))
-
-
-def original_files(lab):
-    return {file.path: (ROOT / file.path).read_text("utf-8") for file in lab.files}
-
-
-def filled_files(lab, bodies):
-    """Return the lab's files, with the given body in each function that `bodies` names."""
-
-    def fill(match):
-        return textwrap.indent(bodies[match[2]], match[1]) if match[2] in bodies else match[0]
-
-    originals = original_files(lab)
-    return {
-        file.path: re.sub(
-            r'( +)raise NotImplementedError\("(\w+).*',
-            fill,
-            remove_solution(originals[file.path], file),
-        )
-        for file in lab.files
-    }
 
 
 def removed_lines(lab):
@@ -204,6 +182,99 @@ def test_wrong_deadlock_search_fails_with_its_rule(old, new, rule, check):
     assert rule in failure.splitlines()[0]
 
 
+OWN_VOTE = "state.send_when_durable(VoteReply(sender=state.me, to=state.me"
+TYPICAL_BUGS = {
+    "term without adopt_term": (
+        ELECTION,
+        "roles.adopt_term(state, request.term, request.sender)",
+        "state.set_hard_state(request.term, None)",
+        "becomes a follower.*Look at: _decide_vote",
+    ),
+    "own vote counted directly": (
+        ELECTION,
+        OWN_VOTE,
+        "state.votes[state.me] = True  #",
+        "own vote.*Look at: start_election",
+    ),
+    "own vote never sent": (
+        ELECTION,
+        OWN_VOTE,
+        "#",
+        "sent itself nothing.*Look at: start_election",
+    ),
+    "one pre-vote suffices": (
+        ELECTION,
+        "quorum.has_majority(state.votes, state.members.voters):\n        start",
+        "reply.granted:\n        start",
+        "minority of pre-votes.*Look at: on_vote_reply",
+    ),
+    "entry's term ignored": (
+        REPLICATION,
+        " and state.log.term_at(n) == state.term",
+        "",
+        "figure 8.*commit is 4, expected 0.*Look at: advance_commit",
+    ),
+    "matching entries rewritten": (
+        REPLICATION,
+        "list(entries[i:])",
+        "list(entries)",
+        "first one that conflicts.*Look at: _missing_entries",
+    ),
+    "retry too far back": (
+        REPLICATION,
+        "prev_index - 1",
+        "prev_index - 2",
+        "not past the last.*Look at: _find_possible_match",
+    ),
+    "replicas in a set": (
+        RING,
+        "tuple(out[:copies])",
+        "tuple(set(out[:copies]))",
+        "in clockwise order",
+    ),
+    "own write not committed": (
+        RING,
+        "upto\nself._commit()",
+        "upto",
+        "Look at: on_own_write$",
+    ),
+    "wildcard node replaced": (ACCESS, "if node.plus is None:", "if True:", "Look at: _insert$"),
+}
+
+
+@runs_grader
+@pytest.mark.parametrize("bug", TYPICAL_BUGS)
+def test_feedback_points_at_the_faulty_function(bug, check):
+    lab, old, new, feedback = TYPICAL_BUGS[bug]
+    bodies = {name: body.replace(old, new) for name, body in OTHER_SOLUTIONS[lab.name].items()}
+    _, failure = check(lab, filled_files(lab, bodies))
+    assert re.search(feedback, failure, re.DOTALL), failure
+
+
+@runs_grader
+@pytest.mark.parametrize(
+    ("old", "new", "stage", "row"),
+    [
+        ("E.DATA_E: (S.E,", "E.DATA_E: (S.S,", 0, "DATA_E leads to S"),
+        ("E.COMMIT: (S.M,", "E.COMMIT: (S.E,", 0, "COMMIT leads to E"),
+        ("E.EVICT:", "# E.EVICT:", 1, "no row for EVICT"),
+        ("E.INV: (S.IS_D_I,", "E.INV: (S.IS_D,", 2, "INV leads to IS_D"),
+    ],
+)
+def test_wrong_row_fails_in_its_own_stage(old, new, stage, row, check):
+    files = {path: text.replace(old, new) for path, text in original_files(MESI).items()}
+    stages, failure = check(MESI, files)
+    assert stages.index("failed") == stage, failure
+    assert row in failure
+
+
+@runs_grader
+def test_slow_cluster_is_reported_as_a_time_limit(monkeypatch):
+    monkeypatch.setattr(live_cluster, "TIMEOUT_S", 0.0)
+    with pytest.raises(CheckTimeout, match="TEST_TIMEOUT_SCALE"):
+        live_cluster.run(ELECTION, Recording("A lab"))
+
+
 @runs_grader
 @pytest.mark.parametrize(
     ("body", "message"),
@@ -211,7 +282,10 @@ def test_wrong_deadlock_search_fails_with_its_rule(old, new, rule, check):
         ("print('é ✓')\nreturn key[9]", r"IndexError.*policy\.py, line \d+, in matches.*é ✓"),
         ("raise SystemExit(0)", "SystemExit"),
         ("return (", r"SyntaxError.*policy\.py, line \d+"),
-        ("while True:\n    print(key)", "endless loop.*in matches"),
+        (
+            "while True:\n    print(key)",
+            "^Time limit.*endless loop.*TEST_TIMEOUT_SCALE=3.*in matches",
+        ),
     ],
 )
 def test_crash_names_the_line(body, message, check):

@@ -9,7 +9,7 @@ from random import Random
 
 from secure_store.core.access import policy
 from secure_store.core.access.policy import Effect, Rule, Verb
-from testkit.labs.checks import Check, Stage, expect_call
+from testkit.labs.checks import Check, Stage, checks_of, expect_call
 from testkit.visualize import Recording, Row
 
 _Case = tuple[Sequence[Rule], Verb, str, object]  # The rules, a request and the expected result.
@@ -63,17 +63,17 @@ def _deny(pattern: str) -> Rule:
     return Rule(pattern, ("read",), Effect.DENY)
 
 
-def _check(rule: str, name: str, function: _Function, cases: Iterable[_Case]) -> Check:
+def _check(rule: str, call: str, function: _Function, cases: Iterable[_Case]) -> Check:
     examples = list(cases)
 
     def check(recording: Recording) -> None:
         for case in examples:
-            _expect(recording, name, function, case)
+            _expect(recording, call, function, case)
 
     return Check(rule, check)
 
 
-def _expect(recording: Recording, name: str, function: _Function, case: _Case) -> None:
+def _expect(recording: Recording, call: str, function: _Function, case: _Case) -> None:
     rules, verb, key, expected = case
     rows: dict[str, Row] = {
         f"rule {number}": {
@@ -84,7 +84,7 @@ def _expect(recording: Recording, name: str, function: _Function, case: _Case) -
         for number, rule in enumerate(rules, 1)
     }
     listing = ", ".join("{effect} {verbs} on {pattern}".format_map(row) for row in rows.values())
-    description = f"{name}([{listing}], {verb!r}, {key!r})"
+    description = call.replace("()", f"([{listing}], {verb!r}, {key!r})")
     expect_call(recording, description, partial(function, rules, verb, key), expected, rows)
 
 
@@ -113,7 +113,7 @@ def _in_any_order(*rules: Rule, expected: object, verb: Verb = "read") -> list[_
     return [(order, verb, "a/b/c", expected) for order in permutations(rules)]
 
 
-def _decision_checks(name: str, function: _Function) -> list[Check]:
+def _decision_checks(call: str, function: _Function) -> list[Check]:
     cases: dict[str, list[list[_Case]]] = {
         "A single matching rule decides by its effect.": [
             _in_any_order(_allow("a/b/c"), expected=True),
@@ -145,7 +145,7 @@ def _decision_checks(name: str, function: _Function) -> list[Check]:
         ],
     }
     return [
-        _check(rule, name, function, chain.from_iterable(groups)) for rule, groups in cases.items()
+        _check(rule, call, function, chain.from_iterable(groups)) for rule, groups in cases.items()
     ]
 
 
@@ -164,6 +164,10 @@ def _check_ranking(recording: Recording) -> None:
         )
 
 
+def _is_decided_by_allow(rules: Sequence[Rule], verb: Verb, key: str) -> bool:
+    return getattr(policy.find_deciding_rule(rules, verb, key), "effect", None) is Effect.ALLOW
+
+
 def _search_trie(rules: Sequence[Rule], verb: Verb, key: str) -> bool:
     return policy.CompiledRules(rules).allows(verb, key)
 
@@ -175,6 +179,29 @@ def _check_trie_fields(recording: Recording) -> None:
 
     description = "in the handout's trie, (exact, star, plus.exact) of the node for 'a'"
     expect_call(recording, description, read_fields, (None, True, False), {})
+
+
+def _check_trie_ties(recording: Recording) -> None:
+    def read_decision(rules: Sequence[Rule], pattern: str) -> bool | None:
+        root = policy.CompiledRules(rules).root("read")
+        return root.star if pattern == "*" else root.literal[pattern].exact
+
+    for pattern in ("a", "*"):
+        for rules in permutations((_allow(pattern), _deny(pattern))):
+            effects = " and then ".join(rule.effect.name for rule in rules)
+            description = f"after inserting {effects} for {pattern}, the stored decision"
+            expect_call(recording, description, partial(read_decision, rules, pattern), False, {})
+
+
+def _check_trie_sharing(recording: Recording) -> None:
+    def list_children(first: str) -> list[str]:
+        root = policy.CompiledRules([_allow(f"{first}/x"), _allow(f"{first}/y")]).root("read")
+        node = root.plus if first == "+" else root.literal.get(first)
+        return sorted(node.literal) if node else []
+
+    for first in ("a", "+"):
+        description = f"after inserting {first}/x and {first}/y, the list of literals below {first}"
+        expect_call(recording, description, partial(list_children, first), ["x", "y"], {})
 
 
 def _compare_randomly(seed: int, recording: Recording) -> None:
@@ -190,7 +217,7 @@ def _compare_randomly(seed: int, recording: Recording) -> None:
         _expect(recording, _TRIE, _search_trie, (rules, "read", key, expected))
 
 
-_TRIE = "CompiledRules.allows"
+_TRIE = "CompiledRules.allows()"
 
 STAGES = (
     Stage(
@@ -206,43 +233,55 @@ STAGES = (
     Stage(
         "Allow and deny",
         [
-            *_decision_checks("is_allowed", policy.is_allowed),
-            _check(
-                "`find_deciding_rule` returns the rule that wins, or None if no rule matches.",
+            *checks_of(
                 "find_deciding_rule",
-                policy.find_deciding_rule,
-                [
-                    *_in_any_order(_allow("x"), expected=None),
-                    *_in_any_order(_allow("*"), verb="write", expected=None),
-                    *_in_any_order(_allow("a/*"), _deny("*"), expected=_allow("a/*")),
-                    *_in_any_order(_allow("a/*"), _deny("a/*"), expected=_deny("a/*")),
-                ],
+                *_decision_checks("`find_deciding_rule().effect is ALLOW`", _is_decided_by_allow),
+                _check(
+                    "`find_deciding_rule` returns the rule that wins, or None if no rule matches.",
+                    "find_deciding_rule()",
+                    policy.find_deciding_rule,
+                    [
+                        *_in_any_order(_allow("x"), expected=None),
+                        *_in_any_order(_allow("*"), verb="write", expected=None),
+                        *_in_any_order(_allow("a/*"), _deny("*"), expected=_allow("a/*")),
+                        *_in_any_order(_allow("a/*"), _deny("a/*"), expected=_deny("a/*")),
+                    ],
+                ),
             ),
+            *_decision_checks("is_allowed()", policy.is_allowed),
         ],
     ),
     Stage(
         "The trie",
         [
             Check("`_insert` builds the trie that the handout shows.", _check_trie_fields),
-            *(
-                _check(
-                    rule,
-                    _TRIE,
-                    _search_trie,
-                    (
-                        ([_allow(pattern)], "read", key, expected)
-                        for pattern, key, expected in _examples(rule)
-                    ),
-                )
-                for rule in _MATCHES
+            *checks_of(
+                "_insert",
+                Check("If rules with the same pattern disagree, deny wins.", _check_trie_ties),
+                Check("Patterns that start alike share their nodes.", _check_trie_sharing),
             ),
-            *_decision_checks(_TRIE, _search_trie),
-            *(
-                Check(
-                    "The trie and `is_allowed` agree on every policy.",
-                    partial(_compare_randomly, seed),
-                )
-                for seed in range(200)
+            *checks_of(
+                ("_search", "_insert"),
+                *(
+                    _check(
+                        rule,
+                        _TRIE,
+                        _search_trie,
+                        (
+                            ([_allow(pattern)], "read", key, expected)
+                            for pattern, key, expected in _examples(rule)
+                        ),
+                    )
+                    for rule in _MATCHES
+                ),
+                *_decision_checks(_TRIE, _search_trie),
+                *(
+                    Check(
+                        "The trie and `is_allowed` agree on every policy.",
+                        partial(_compare_randomly, seed),
+                    )
+                    for seed in range(200)
+                ),
             ),
         ],
     ),

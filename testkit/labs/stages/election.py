@@ -1,27 +1,39 @@
-"""The stages of the lab on Raft's election."""
+"""The stages of the lab on Raft's election.
+
+Every vote comes from a node that has received the request. Requests are injected, because stage 1
+cannot use `start_election`. Their sender therefore starts with the term, the vote and the log of a
+candidate that has restarted while its requests were in flight.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
-from lock_manager.core.raft import RequestVote, Role, TimeoutNow, VoteReply, election
+from lock_manager.core.raft import RequestVote, VoteReply, election
 from lock_manager.core.raft.effects import VoteReason
-from testkit.labs.checks import Scripts, Stage, random_faults, require
+from testkit.labs.checks import Scripts, Stage, checks_of, random_faults, require
 
 _scripts = Scripts("lock")
 _CLASSIC = {"nodes": [1, 2, 3], "pre_vote": False, "check_quorum": False}
 _PRE_VOTE = {"nodes": [1, 2, 3]}
+_FIVE = [1, 2, 3, 4, 5]
 _LOG = {"1": {"term": 3, "log_terms": [1, 2, 2]}}
+
+
+def _candidate(node: int, term: int, *log_terms: int) -> dict[str, object]:
+    """Return the initial state of a node whose last campaign was for `term`."""
+    return {str(node): {"term": term, "vote": node, "log_terms": log_terms}}
 
 
 def _request(candidate: int, term: int, **fields: object) -> list[Any]:
     return ["send", {"type": "request_vote", "from": candidate, "to": 1, "term": term, **fields}]
 
 
-def _vote(voter: int, term: int, **fields: object) -> list[Any]:
-    reply = {"type": "request_vote_reply", "from": voter, "to": 1, "term": term, "granted": True}
-    return ["send", reply | fields]
+def _poll(voter: int) -> tuple[list[Any], ...]:
+    """Return the steps that deliver node 1's requests to a voter, and then the voter's replies."""
+    return ["deliver", 1, voter], ["deliver", voter, 1]
 
 
 def _expect(**fields: object) -> list[Any]:
@@ -36,12 +48,31 @@ def _describe(message: object) -> str:
     )
 
 
-def _judge(term: int, last_term: int, last_index: int, *, granted: bool) -> Callable[[Any], None]:
+def _compare_logs(last_term: int, last_index: int, *, is_up_to_date: bool) -> Callable[[Any], None]:
+    def check(player: Any) -> None:
+        state = player.cluster.nodes[1].core.state
+        request = RequestVote(sender=2, to=1, term=4, last_term=last_term, last_index=last_index)
+        result = election._is_up_to_date(state, request)
+        player.cluster.frame(f"node1 compares its log with {request}")
+        require(
+            bool(result) == is_up_to_date,
+            f"the result is {result!r} for a request with last_term={last_term} and "
+            f"last_index={last_index}. The voter has last_term={state.log.last_term} and "
+            f"last_index={state.log.last_index}",
+        )
+
+    return check
+
+
+def _judge(
+    term: int, last_term: int, last_index: int, expected: VoteReason
+) -> Callable[[Any], None]:
     """Return a step that passes a request from node 2 to `_judge_request` alone."""
 
     def check(player: Any) -> None:
         state = player.cluster.nodes[1].core.state
         request = RequestVote(sender=2, to=1, term=term, last_term=last_term, last_index=last_index)
+        term_and_vote = (state.term, state.voted_for)
         reason = election._judge_request(state, request)
         player.cluster.frame(f"node1 judges {request}")
         require(
@@ -49,9 +80,14 @@ def _judge(term: int, last_term: int, last_index: int, *, granted: bool) -> Call
             f"`_judge_request` returned {reason!r} instead of a VoteReason",
         )
         require(
-            (reason is VoteReason.GRANTED) == granted,
-            f"the result is {reason.name} for a request with term={term}, last_term={last_term} "
-            f"and last_index={last_index}. The voter has term={state.term}, "
+            (state.term, state.voted_for) == term_and_vote,
+            "`_judge_request` changed the term or the vote, but must change nothing",
+        )
+        require(
+            reason is expected,
+            f"the result is {reason.name} instead of {expected.name} for a request with "
+            f"term={term}, last_term={last_term} and last_index={last_index}. "
+            f"The voter has term={state.term}, "
             f"voted_for={state.voted_for}, last_term={state.log.last_term} and "
             f"last_index={state.log.last_index}",
         )
@@ -59,16 +95,27 @@ def _judge(term: int, last_term: int, last_index: int, *, granted: bool) -> Call
     return check
 
 
-def _start_transfer(player: Any) -> None:
-    core = player.cluster.nodes[1].core
-    core.state.leader_id = 2
-    core.step(TimeoutNow(sender=2, to=1, term=0), 0)
-    player.cluster.settle(1)
-    player.cluster.frame("node1 starts an election with transfer=True")
-    for peer in (2, 3):
-        sent = list(player.cluster.link(1, peer))
-        expected = RequestVote(sender=1, to=peer, term=1, last_index=0, last_term=0, transfer=True)
-        require(expected in sent, f"node1 sent {sent or 'nothing'}, but must send {expected}")
+def _start_election(*, transfer: bool) -> Callable[[Any], None]:
+    def start(player: Any) -> None:
+        core = player.cluster.nodes[1].core
+        election.start_election(core.state, transfer=transfer)
+        core.has_effects = True
+        player.cluster.settle(1)
+        player.cluster.frame(f"node1 starts an election with transfer={transfer}")
+
+    return start
+
+
+def _expect_requests(*, transfer: bool) -> Callable[[Any], None]:
+    def check(player: Any) -> None:
+        for peer in (2, 3):
+            sent = list(player.cluster.link(1, peer))
+            expected = RequestVote(
+                sender=1, to=peer, term=1, last_index=0, last_term=0, transfer=transfer
+            )
+            require(expected in sent, f"node1 sent {sent or 'nothing'}, but must send {expected}")
+
+    return check
 
 
 def _expect_reply(
@@ -97,188 +144,336 @@ def _expect_timer(*, restarted: bool) -> Callable[[Any], None]:
     return check
 
 
-def _campaign_without_disk(player: Any) -> None:
+def _check_own_vote(player: Any) -> None:
     core = player.cluster.nodes[1].core
-    core.campaign(0)
-    require(core.role is Role.CANDIDATE, f"node1 is a {core.role} before its vote is on disk")
+    with patch.object(election, "on_vote_reply") as on_vote_reply:
+        core.campaign(0)
+        player.cluster.frame("node1 starts an election, and its vote is not on disk yet")
+        require(
+            not core.state.votes.get(1) and not on_vote_reply.called,
+            "node1 counts its own vote before that vote is on disk",
+        )
+        player.cluster.settle(1)
+    player.cluster.frame("node1's vote reaches the disk")
+    expected = VoteReply(sender=1, to=1, term=1, granted=True)
+    replies = [call.args[1] for call in on_vote_reply.call_args_list]
+    sent = "; ".join(map(_describe, replies)) or "nothing"
+    require(expected in replies, f"node1 sent itself {sent}, but must send {_describe(expected)}")
 
 
 STAGES = (
     Stage(
         "Granting votes",
         [
-            _scripts.new(
-                "A candidate's log must be at least as up to date as the voter's. The last terms "
-                "decide first, and then the lengths.",
-                _judge(3, 2, 4, granted=True),
-                _judge(3, 2, 3, granted=True),
-                _judge(3, 2, 2, granted=False),
-                _judge(3, 1, 9, granted=False),
-                _judge(4, 3, 1, granted=True),
-                config=_CLASSIC,
-                init=_LOG,
+            *checks_of(
+                "_is_up_to_date",
+                _scripts.new(
+                    "A candidate's log must be at least as up to date as the voter's. The last "
+                    "terms decide first, and then the lengths.",
+                    _compare_logs(2, 4, is_up_to_date=True),
+                    _compare_logs(2, 3, is_up_to_date=True),
+                    _compare_logs(2, 2, is_up_to_date=False),
+                    _compare_logs(1, 9, is_up_to_date=False),
+                    _compare_logs(3, 1, is_up_to_date=True),
+                    config=_CLASSIC,
+                    init=_LOG,
+                ),
             ),
-            _scripts.new(
-                "A node votes for one candidate per term, and is free again in a later term.",
-                _judge(3, 0, 0, granted=False),
-                _judge(4, 0, 0, granted=True),
-                config=_CLASSIC,
-                init={"1": {"term": 3, "vote": 3}},
+            *checks_of(
+                "_judge_request",
+                _scripts.new(
+                    "A node that has not voted grants a request of its own term or a later one, "
+                    "but not of an earlier one.",
+                    _judge(3, 2, 3, VoteReason.GRANTED),
+                    _judge(4, 2, 3, VoteReason.GRANTED),
+                    _judge(2, 0, 0, VoteReason.STALE_TERM),
+                    config=_CLASSIC,
+                    init={"1": {"term": 3}},
+                ),
+                _scripts.new(
+                    "A node votes only for a log that is at least as up to date as its own.",
+                    _judge(3, 2, 4, VoteReason.GRANTED),
+                    _judge(3, 2, 3, VoteReason.GRANTED),
+                    _judge(3, 2, 2, VoteReason.LOG_IS_BEHIND),
+                    _judge(4, 1, 9, VoteReason.LOG_IS_BEHIND),
+                    _judge(4, 3, 1, VoteReason.GRANTED),
+                    config=_CLASSIC,
+                    init=_LOG,
+                ),
+                _scripts.new(
+                    "A node votes for one candidate per term, and is free again in a later term.",
+                    _judge(3, 0, 0, VoteReason.ALREADY_VOTED),
+                    _judge(4, 0, 0, VoteReason.GRANTED),
+                    config=_CLASSIC,
+                    init={"1": {"term": 3, "vote": 3}} | _candidate(3, 3),
+                ),
+                _scripts.new(
+                    "A candidate that repeats its request gets the same vote again.",
+                    _judge(3, 0, 0, VoteReason.GRANTED),
+                    config=_CLASSIC,
+                    init={"1": {"term": 3, "vote": 2}} | _candidate(2, 3),
+                ),
             ),
-            _scripts.new(
-                "A node adopts a higher term, and stores its vote before it replies.",
-                _request(2, 5),
-                _expect(term=5, vote=2),
-                _expect_reply(2, 5, granted=True),
-                config=_CLASSIC,
-            ),
-            _scripts.new(
-                "A node votes for one candidate per term, and repeats that vote on request.",
-                _request(2, 5),
-                _expect_reply(2, 5, granted=True),
-                _request(3, 5),
-                _expect_reply(3, 5, granted=False),
-                _request(2, 5),
-                _expect_reply(2, 5, granted=True),
-                _request(3, 6),
-                _expect_reply(3, 6, granted=True),
-                config=_CLASSIC,
-            ),
-            *_scripts.existing("A vote survives a crash.", "vote-survives-a-crash"),
-            _scripts.new(
-                "A request from an earlier term is denied, and the reply has the voter's term.",
-                _request(2, 2, last_term=2, last_index=9),
-                _expect(term=3, vote=None),
-                _expect_reply(2, 3, granted=False),
-                config=_CLASSIC,
-                init=_LOG,
-            ),
-            _scripts.new(
-                "A node adopts a higher term even if it denies the vote.",
-                _request(2, 4),
-                _expect(term=4, vote=None),
-                _expect_reply(2, 4, granted=False),
-                config=_CLASSIC,
-                init=_LOG,
-            ),
-            _scripts.new(
-                "A vote is written with `set_hard_state`, also if the term stays the same.",
-                _request(2, 3, last_term=2, last_index=3),
-                _expect_reply(2, 3, granted=True),
-                config=_CLASSIC,
-                init=_LOG,
-            ),
-            _scripts.new(
-                "Within a term, a granted vote restarts the election timer, and a denial does not.",
-                _run_timer_down,
-                _request(2, 3),
-                _expect_timer(restarted=False),
-                _request(3, 3, last_term=2, last_index=3),
-                _expect_timer(restarted=True),
-                config=_CLASSIC,
-                init=_LOG,
+            *checks_of(
+                "_decide_vote",
+                _scripts.new(
+                    "A node adopts a higher term, and stores its vote before it replies.",
+                    _request(2, 5),
+                    _expect(term=5, vote=2),
+                    _expect_reply(2, 5, granted=True),
+                    config=_CLASSIC,
+                    init=_candidate(2, 5),
+                ),
+                _scripts.new(
+                    "A node votes for one candidate per term, and replies to every request.",
+                    _request(2, 5),
+                    _expect_reply(2, 5, granted=True),
+                    _request(3, 5),
+                    _expect_reply(3, 5, granted=False),
+                    _request(2, 5),
+                    _expect_reply(2, 5, granted=True),
+                    _request(3, 6),
+                    _expect_reply(3, 6, granted=True),
+                    config=_CLASSIC,
+                    init=_candidate(2, 5) | _candidate(3, 6),
+                ),
+                _scripts.new(
+                    "A vote survives a crash.",
+                    _request(2, 5),
+                    ["crash", 1],
+                    ["restart", 1],
+                    _expect(term=5, vote=2),
+                    _request(3, 5),
+                    _expect_reply(3, 5, granted=False),
+                    config=_CLASSIC,
+                    init=_candidate(2, 5) | _candidate(3, 5),
+                ),
+                _scripts.new(
+                    "A request from an earlier term is denied, and the reply has the voter's term.",
+                    _request(2, 2, last_term=1, last_index=1),
+                    _expect(term=3, vote=None),
+                    _expect_reply(2, 3, granted=False),
+                    config=_CLASSIC,
+                    init={"1": {"term": 3}} | _candidate(2, 2, 1),
+                ),
+                _scripts.new(
+                    "A node adopts a higher term even if it denies the vote.",
+                    _request(2, 4),
+                    _expect(term=4, vote=None),
+                    _expect_reply(2, 4, granted=False),
+                    config=_CLASSIC,
+                    init=_LOG | _candidate(2, 4),
+                ),
+                _scripts.new(
+                    "A vote is written with `set_hard_state`, also if the term stays the same.",
+                    _request(2, 3, last_term=2, last_index=3),
+                    _expect_reply(2, 3, granted=True),
+                    config=_CLASSIC,
+                    init=_LOG | _candidate(2, 3, 1, 2, 2),
+                ),
+                _scripts.new(
+                    "Within a term, a granted vote restarts the election timer, and a denial does "
+                    "not.",
+                    _run_timer_down,
+                    _request(2, 3),
+                    _expect_timer(restarted=False),
+                    _request(3, 3, last_term=2, last_index=3),
+                    _expect_timer(restarted=True),
+                    config=_CLASSIC,
+                    init=_LOG | _candidate(2, 3) | _candidate(3, 3, 1, 2, 2),
+                ),
+                _scripts.new(
+                    "A node that sees a higher term becomes a follower, with `roles.adopt_term`.",
+                    ["campaign", 1],  # A pre-vote needs none of the functions of stage 2.
+                    _request(2, 5),
+                    _expect(role="follower"),
+                    config=_PRE_VOTE,
+                    init=_candidate(2, 5),
+                ),
             ),
         ],
     ),
     Stage(
         "Winning an election",
         [
-            _scripts.new(
-                "A candidate increments its term, votes for itself, restarts its timer and "
-                "requests the other votes.",
-                _run_timer_down,
-                _start_transfer,
-                _expect(role="candidate", term=1, vote=1),
-                _expect_timer(restarted=True),
-                config=_CLASSIC,
+            *checks_of(
+                "start_election",
+                *(
+                    _scripts.new(
+                        "A candidate increments its term, votes for itself, restarts its timer and "
+                        "requests the other votes.",
+                        _run_timer_down,
+                        _start_election(transfer=transfer),
+                        _expect_requests(transfer=transfer),
+                        _expect(role="candidate", term=1, vote=1),
+                        _expect_timer(restarted=True),
+                        config=_CLASSIC,
+                    )
+                    for transfer in (False, True)
+                ),
+                _scripts.new(
+                    "A candidate's own vote counts only once it is on disk. The candidate sends "
+                    "itself a `VoteReply` with `send_when_durable`.",
+                    _check_own_vote,
+                    config=_CLASSIC,
+                ),
             ),
-            _scripts.new(
-                "A candidate wins with a majority, which includes its own vote but no denials.",
-                ["campaign", 1],
-                _vote(2, 1, granted=False),
-                _expect(role="candidate"),
-                _vote(3, 1),
-                _expect(role="leader"),
-                config=_CLASSIC,
+            *checks_of(
+                "on_vote_reply",
+                _scripts.new(
+                    "A candidate wins with a majority, which includes its own vote but no denials.",
+                    ["campaign", 1],
+                    _expect(role="candidate"),
+                    *_poll(2),
+                    _expect(role="candidate"),
+                    *_poll(3),
+                    _expect(role="leader"),
+                    config=_CLASSIC,
+                    init=_candidate(2, 1),
+                ),
+                _scripts.new(
+                    "The only voter wins with its own vote.",
+                    ["campaign", 1],
+                    _expect(role="leader"),
+                    config={**_CLASSIC, "nodes": [1]},
+                ),
+                _scripts.new(
+                    "Half of the votes is not a majority.",
+                    ["campaign", 1],
+                    *_poll(2),
+                    _expect(role="candidate"),
+                    *_poll(3),
+                    _expect(role="leader"),
+                    config={**_CLASSIC, "nodes": [1, 2, 3, 4]},
+                ),
+                *_scripts.existing(
+                    "Only a candidate counts votes. A late vote changes nothing.", "election"
+                ),
+                _scripts.new(
+                    "Each voter counts once.",
+                    ["campaign", 1],
+                    ["duplicate", 1, 2],
+                    *_poll(2),
+                    _expect(role="candidate"),
+                    *_poll(3),
+                    _expect(role="leader"),
+                    config={**_CLASSIC, "nodes": _FIVE},
+                ),
+                _scripts.new(
+                    "Votes from an earlier term do not count.",
+                    ["campaign", 1],
+                    ["deliver", 1, 2],
+                    ["campaign", 1],
+                    ["deliver", 2, 1],
+                    _expect(role="candidate", term=2),
+                    *_poll(2),
+                    _expect(role="leader"),
+                    config=_CLASSIC,
+                ),
             ),
-            _scripts.new(
-                "A candidate's own vote counts only once it is on disk.",
-                _campaign_without_disk,
-                config={**_CLASSIC, "nodes": [1]},
+            *checks_of(
+                "start_election",
+                _scripts.new(
+                    "Each election starts without the votes of the previous one.",
+                    ["campaign", 1],
+                    *_poll(2),
+                    ["drop", 1, 3],
+                    ["campaign", 1],
+                    *_poll(3),
+                    _expect(role="candidate", term=2),
+                    config={**_CLASSIC, "nodes": _FIVE},
+                ),
+                _scripts.new(
+                    "A candidate stops following its leader.",
+                    ["campaign", 2],
+                    ["stabilize"],
+                    ["campaign", 1],
+                    _expect(leader=None),
+                    config=_CLASSIC,
+                ),
+            ),
+            *checks_of(
+                "_decide_vote",
+                _scripts.new(
+                    "A leader steps down for a higher term, with `roles.adopt_term`.",
+                    ["campaign", 2],
+                    ["stabilize"],
+                    ["campaign", 1],
+                    ["stabilize"],
+                    ["expect", {"1": {"role": "leader"}, "2": {"role": "follower"}}],
+                    config=_CLASSIC,
+                ),
             ),
             *_scripts.existing(
-                "Only a candidate counts votes. A late vote changes nothing.", "election"
-            ),
-            *_scripts.existing("Each voter counts once.", "duplicate-vote-counts-once"),
-            *_scripts.existing(
-                "Votes from an earlier term do not count.", "votes-of-an-earlier-term-do-not-count"
-            ),
-            _scripts.new(
-                "Each election starts without the votes of the previous one.",
-                ["campaign", 1],
-                _vote(2, 1),
-                ["campaign", 1],
-                _vote(3, 2),
-                _expect(role="candidate", term=2),
-                config={**_CLASSIC, "nodes": [1, 2, 3, 4, 5]},
-            ),
-            *_scripts.existing(
-                "Half of the votes is not a majority.", "split-vote-is-settled-in-a-later-term"
-            ),
-            _scripts.new(
-                "A candidate stops following its leader, and a leader steps down for a higher "
-                "term.",
-                ["campaign", 2],
-                ["stabilize"],
-                ["campaign", 1],
-                _expect(leader=None),
-                ["stabilize"],
-                ["expect", {"1": {"role": "leader"}, "2": {"role": "follower"}}],
-                config=_CLASSIC,
+                "A split vote elects no leader, and a later term settles it.",
+                "split-vote-is-settled-in-a-later-term",
             ),
         ],
     ),
     Stage(
         "Pre-votes",
-        [
+        checks_of(
+            "on_vote_reply",
             _scripts.new(
-                "A vote in this term does not prevent a pre-vote for a later term.",
-                _request(2, 1),
-                _request(3, 2, pre_vote=True),
-                _expect_reply(3, 2, granted=True, pre_vote=True),
-                _expect(term=1, vote=2),
-                config=_PRE_VOTE,
-            ),
-            _scripts.new(
-                "A majority of pre-votes starts the election.",
+                "A majority of pre-votes starts the election, with `transfer=False`.",
                 ["campaign", 1],
-                _vote(2, 1, pre_vote=True),
+                *_poll(2),
                 _expect(role="candidate", term=1),
+                _expect_requests(transfer=False),
                 ["stabilize"],
                 _expect(role="leader"),
                 config=_PRE_VOTE,
             ),
-            *_scripts.existing(
-                "A pre-vote does not count as a vote.", "granted-pre-vote-does-not-count-as-vote"
+            _scripts.new(
+                "A minority of pre-votes starts no election.",
+                ["campaign", 1],
+                *_poll(2),
+                _expect(role="pre_candidate", term=0),
+                *_poll(3),
+                _expect(role="candidate", term=1),
+                config={"nodes": _FIVE},
             ),
             _scripts.new(
-                "A pre-candidate counts only granted pre-votes for its next term.",
+                "A pre-vote does not count as a vote.",
                 ["campaign", 1],
-                _vote(2, 3, pre_vote=True),
-                _vote(2, 3),
-                _vote(3, 3, pre_vote=True, granted=False),
+                ["deliver", 1, 3],
+                *_poll(2),
+                ["deliver", 3, 1],
+                _expect(role="candidate", term=1),
+                config=_PRE_VOTE,
+            ),
+            _scripts.new(
+                "A denied pre-vote does not count.",
+                ["campaign", 1],
+                *_poll(2),
                 _expect(role="pre_candidate", term=3),
                 config=_PRE_VOTE,
-                init=_LOG,
+                init={"1": {"term": 3}, "2": {"term": 3, "log_terms": [1, 2]}},
+            ),
+            _scripts.new(
+                "A pre-candidate counts only pre-votes for its next term, and no late votes.",
+                ["campaign", 1],
+                ["deliver", 1, 3],
+                *_poll(2),
+                ["deliver", 1, 2],
+                ["campaign", 1],
+                ["deliver", 3, 1],
+                _expect(role="pre_candidate", term=1),
+                ["deliver", 2, 1],
+                _expect(role="pre_candidate", term=1),
+                config=_PRE_VOTE,
             ),
             _scripts.new(
                 "A follower ignores pre-votes.",
-                _vote(2, 1, pre_vote=True),
-                _vote(3, 1, pre_vote=True),
+                ["campaign", 1],
+                ["crash", 1],
+                ["restart", 1],
+                *_poll(2),
+                *_poll(3),
                 _expect(role="follower", term=0),
                 config=_PRE_VOTE,
             ),
-        ],
+        ),
     ),
     random_faults(
         "Despite crashes and partitions, each term has at most one leader, and it has all "

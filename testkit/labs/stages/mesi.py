@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from mesi_cache.core.cache import requester
@@ -23,6 +23,7 @@ from testkit.visualize import Recording
 _scripts = Scripts("cache")
 _REVOCATIONS = (Event.INV, Event.FETCH_KEEP, Event.FETCH_DROP)
 _READING = (State.IS_D, State.IS_D_I)
+_GRANTED_STATES = {Event.DATA_S: State.S, Event.DATA_E: State.E, Event.DATA_M: State.M}
 
 
 class _StrictTable(dict[tuple[State, Event], Row]):
@@ -53,12 +54,13 @@ def _each_row(
     rule: str,
     holds: Callable[[State, Event, State, tuple[Action, ...]], bool],
     events: tuple[Event, ...] = tuple(Event),
+    states: Collection[State] = tuple(State),
 ) -> Check:
-    """Return a check that `holds(state, event, next_state, actions)` for the rows of `events`."""
+    """Return a check that `holds(state, event, next_state, actions)` for each matching row."""
 
     def check(recording: Recording) -> None:
         for (state, event), (after, actions) in TABLE.items():
-            if event in events and not holds(state, event, after, actions):
+            if event in events and state in states and not holds(state, event, after, actions):
                 names = ", ".join(action.name for action in actions) or "no action"
                 recording.frame(
                     event.name, {state.name: {"next state": after.name, "actions": names}}
@@ -78,23 +80,47 @@ def _check_completeness(recording: Recording) -> None:
         _table.get((state, Event.DATA_DEAD))
 
 
+def _check_rows_of_e(recording: Recording) -> None:
+    """Look up the rows, because a scenario can reach E only after an eviction."""
+    _table.get((State.IS_D, Event.DATA_E))
+    _table.get((State.E, Event.COMMIT))
+
+
 def _installs_grant(state: State, event: Event, after: State, actions: tuple[Action, ...]) -> bool:
-    if event not in (Event.DATA_S, Event.DATA_E, Event.DATA_M):
+    if event not in _GRANTED_STATES:
         return Action.INSTALL not in actions
     return Action.INSTALL in actions and Action.FINISH in actions[actions.index(Action.INSTALL) :]
 
 
 def _sends_request(state: State, event: Event, after: State, actions: tuple[Action, ...]) -> bool:
+    sends = (Action.SEND_GETS in actions, Action.SEND_GETM in actions)
     if event is Event.LOAD:
-        return Action.SEND_GETS in actions and after is State.IS_D
-    return Action.SEND_GETM in actions and after in REQUESTING and after not in _READING
+        return sends == (True, False) and after is State.IS_D
+    if event is Event.STORE:
+        return sends == (False, True) and after in REQUESTING and after not in _READING
+    return not any(sends)
 
 
 def _is_acknowledged(state: State, event: Event, after: State, actions: tuple[Action, ...]) -> bool:
+    sent = set(actions) & {Action.ACK_INV, Action.ACK_KEPT, Action.ACK_GONE}
+    if event not in _REVOCATIONS:
+        return not sent
     if event is Event.INV:
-        return Action.ACK_INV in actions
-    is_kept = after in READABLE
-    return (Action.ACK_KEPT in actions, Action.ACK_GONE in actions) == (is_kept, not is_kept)
+        return sent == {Action.ACK_INV}
+    return sent == {Action.ACK_KEPT if after in READABLE else Action.ACK_GONE}
+
+
+def _check_copy_rule(*states: State) -> Check:
+    return _each_row(
+        "A revocation leaves no copy, except that FETCH_KEEP leaves an owner in S.",
+        lambda state, event, after, _: (
+            after is State.S
+            if state in OWNING and event is Event.FETCH_KEEP
+            else after not in READABLE
+        ),
+        _REVOCATIONS,
+        states,
+    )
 
 
 def _keeps_request(state: State, event: Event, after: State, actions: tuple[Action, ...]) -> bool:
@@ -147,15 +173,30 @@ STAGES = (
                 ),
             ),
             _each_row(
-                "LOAD sends GetS, STORE sends GetM, and the line then waits for the grant.",
+                "Only LOAD sends GetS, and only STORE sends GetM. The line then waits for the "
+                "grant.",
                 _sends_request,
-                (Event.LOAD, Event.STORE),
             ),
             _each_row(
-                "Every revocation is acknowledged, and a Fetch's acknowledgment reports whether "
-                "a copy remains.",
+                "A line that waits to write has a copy exactly if it had one before.",
+                lambda state, _event, after, _: (state in READABLE) == (after in READABLE),
+                (Event.STORE,),
+            ),
+            _each_row(
+                "DATA_S leads to S, DATA_E to E, and DATA_M to M.",
+                lambda _state, event, after, _: after is _GRANTED_STATES[event],
+                tuple(_GRANTED_STATES),
+            ),
+            _each_row(
+                "An owner's write leaves the line in M.",
+                lambda _state, _event, after, _: after is State.M,
+                (Event.COMMIT,),
+            ),
+            _check_copy_rule(State.I, State.S, *OWNING),
+            _each_row(
+                "Exactly the revocations are acknowledged, and a Fetch's acknowledgment reports "
+                "whether a copy remains.",
                 _is_acknowledged,
-                _REVOCATIONS,
             ),
             _scripts.new(
                 "A write miss requests the line, and installs it in M.",
@@ -193,13 +234,21 @@ STAGES = (
                 ["read", "c", "x", "the last read"],
                 ["answered", "the last read", {"value": 2}],
             ),
+            Check("The only reader gets E, and can then write as the owner.", _check_rows_of_e),
         ],
     ),
     Stage(
         "Evictions",
         [
+            _each_row(
+                "A line starts to wait for PutAck exactly if it sends a Put.",
+                lambda state, _, after, actions: (
+                    (Action.SEND_PUT in actions) == (state not in PUTTING and after in PUTTING)
+                ),
+            ),
             _scripts.new(
-                "An evicted line reports to the home and waits for PutAck. The only reader gets E.",
+                "An evicted line reports to the home and waits for PutAck, in MI_A after M and "
+                "in EI_A after E.",
                 *_B_WRITES,
                 ["evict", "b"],
                 _states(b="MI_A"),
@@ -246,14 +295,7 @@ STAGES = (
                 "A revocation can arrive in any state, and any grant can arrive too late.",
                 _check_completeness,
             ),
-            _each_row(
-                "A revocation leaves no copy, except that FETCH_KEEP lets an owner keep a shared "
-                "one.",
-                lambda state, event, after, _: (
-                    after not in READABLE or (state in OWNING and event is Event.FETCH_KEEP)
-                ),
-                _REVOCATIONS,
-            ),
+            _check_copy_rule(*State),
             _each_row(
                 "A revocation neither starts nor ends a request. During one, it marks older "
                 "grants as dead.",
@@ -261,10 +303,16 @@ STAGES = (
                 _REVOCATIONS,
             ),
             _each_row(
-                "A line starts to wait for PutAck exactly if it sends a Put.",
-                lambda state, _, after, actions: (
-                    (Action.SEND_PUT in actions) == (state not in PUTTING and after in PUTTING)
-                ),
+                "A read whose grant may have been revoked waits in IS_D_I.",
+                lambda _state, _event, after, _: after is State.IS_D_I,
+                _REVOCATIONS,
+                _READING,
+            ),
+            _each_row(
+                "An evicted line still waits for PutAck after a revocation, in II_A.",
+                lambda _state, _event, after, _: after is State.II_A,
+                _REVOCATIONS,
+                PUTTING,
             ),
             _each_row(
                 "A dead grant ends the request, and leaves no copy.",
@@ -274,11 +322,12 @@ STAGES = (
                 (Event.DATA_DEAD,),
             ),
             _each_row(
-                "A dead grant for a read still serves the waiting readers, before FINISH.",
-                lambda state, _event, _after, actions: (
-                    state not in _READING or Action.SERVE_ONCE in actions[:-1]
+                "Only a dead grant for a read has SERVE_ONCE, which comes before FINISH.",
+                lambda state, event, _after, actions: (
+                    Action.SERVE_ONCE in actions[:-1]
+                    if state in _READING and event is Event.DATA_DEAD
+                    else Action.SERVE_ONCE not in actions
                 ),
-                (Event.DATA_DEAD,),
             ),
             *_scripts.existing(
                 "A grant that an invalidation has overtaken serves the waiting readers once.",

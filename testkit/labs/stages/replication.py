@@ -7,14 +7,23 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from lock_manager.core.raft import AppendReply, LogEntry, follower, quorum, replication
+from lock_manager.core.raft import EntryKind, LogEntry, follower, quorum, replication
 from lock_manager.core.raft.state import RaftState
-from testkit.labs.checks import Check, Scripts, Stage, expect_call, random_faults, require
+from testkit.labs.checks import (
+    Check,
+    Scripts,
+    Stage,
+    checks_of,
+    expect_call,
+    random_faults,
+    require,
+)
 from testkit.visualize import Recording
 
 _scripts = Scripts("lock")
 _CONFIG = {"nodes": [1, 2, 3], "pre_vote": False, "check_quorum": False}
-_LOG = {"2": {"term": 3, "log_terms": [1, 1, 2, 2]}}
+_FOLLOWER_LOG = [1, 1, 2, 2]
+_LOG = {"2": {"term": 3, "log_terms": _FOLLOWER_LOG}}
 
 
 def _append(prev_index: int, prev_term: int, *terms: int, commit: int = 0) -> list[Any]:
@@ -47,8 +56,46 @@ def _expect_reply(match_index: int | None) -> Callable[[Any], None]:
     return check
 
 
-def _follower_check(rule: str, *steps: Any) -> Check:
-    check = _scripts.new(rule, *steps, config=_CONFIG, init=_LOG)
+def _compare(
+    prev_index: int, prev_term: int, *terms: int, missing: list[int] | None
+) -> Callable[[Any], None]:
+    """Return a step that calls `_missing_entries` alone. `missing` has the expected indexes."""
+
+    def describe(indexes: list[int] | None) -> str:
+        return "None" if indexes is None else f"the list of the entries {indexes}"
+
+    def check(player: Any) -> None:
+        entries = tuple(
+            LogEntry(index, term, EntryKind.COMMAND, b"")
+            for index, term in enumerate(terms, prev_index + 1)
+        )
+        state = player.cluster.nodes[2].core.state
+        result = follower._missing_entries(state, prev_index, prev_term, entries)
+        append = (
+            f"an append with prev_index={prev_index}, prev_term={prev_term} and the terms "
+            f"{list(terms)}"
+        )
+        player.cluster.frame(f"node2 compares its log with {append}")
+        indexes = None if result is None else [entry.index for entry in result]
+        require(
+            indexes == missing,
+            f"the log has the terms {_FOLLOWER_LOG}. For {append}, the result is "
+            f"{describe(indexes)}, but must be {describe(missing)}",
+        )
+
+    return check
+
+
+def _follower_check(rule: str, leader_log: list[int], *steps: Any) -> Check:
+    """Return a check of node 2. Its leader has restarted, because leading needs stage 2."""
+    leader = {"term": 3, "vote": 1, "log_terms": leader_log}
+    check = _scripts.new(
+        rule,
+        ["say", "node1 has led term 3 and restarted. Its appends to node2 are still in flight."],
+        *steps,
+        config=_CONFIG,
+        init={**_LOG, "1": leader, "3": leader},
+    )
     append_entries = follower._append_entries
 
     def append_at_end(state: RaftState, new_entries: list[LogEntry]) -> None:
@@ -87,9 +134,11 @@ def _check_majority_value(recording: Recording) -> None:
 def _acknowledge_before_leader_syncs(player: Any) -> None:
     core = player.cluster.nodes[1].core
     core.propose([b'"x"'])
-    core.drain()  # The write never completes.
+    for append in core.drain().messages:  # The leader's own write never completes.
+        player.cluster.deliver_message(append)
     for peer, commit_index in ((2, 1), (3, 2)):
-        core.step(AppendReply(sender=peer, to=1, term=1, success=True, match_index=2), 0)
+        while replies := player.cluster.link(peer, 1):
+            core.step(replies.popleft(), 0)
         event = f"node{peer} acknowledges entry 2, which is not on the leader's disk yet"
         player.cluster.frame(event)
         require(
@@ -114,16 +163,32 @@ def _replace_followers(player: Any) -> None:
     player.cluster.frame("the voters change, and the leader knows only that they have entry 1")
 
 
-def _check_retry_index(player: Any) -> None:
-    rejection = AppendReply(
-        sender=2, to=1, term=4, success=False, prev_index=4, hint_index=4, hint_term=2
-    )
-    index = replication._find_possible_match(player.cluster.nodes[1].core.state, rejection)
-    player.cluster.frame("node2 rejects prev_index 4")
-    require(
-        index in (2, 3),
-        f"the result is {index}, but must be below the rejected index 4, and at least the last "
-        "matching index 2",
+def _advance_follower(player: Any) -> None:
+    replication.advance_commit(player.cluster.nodes[2].core.state)
+
+
+def _retry_check(leader_log: list[int], follower_log: list[int], last_match: int) -> Check:
+    """Return a check that passes the follower's first rejection to `_find_possible_match` alone."""
+
+    def check(player: Any) -> None:
+        rejection = player.cluster.link(2, 1)[-1]
+        index = replication._find_possible_match(player.cluster.nodes[1].core.state, rejection)
+        player.cluster.frame(f"node1 examines the rejection of prev_index {rejection.prev_index}")
+        require(
+            index in range(last_match, rejection.prev_index),
+            f"the result is {index}, but must be below the rejected index {rejection.prev_index}, "
+            f"and at least the last matching index {last_match}",
+        )
+
+    return _scripts.new(
+        "After a rejection, the leader steps back, but not past the last matching entry.",
+        ["campaign", 1],
+        ["deliver", 1, 3],
+        ["deliver", 3, 1],
+        ["deliver", 1, 2],
+        check,
+        config=_CONFIG,
+        init={"1": {"log_terms": leader_log}, "2": {"log_terms": follower_log}, "3": {"term": 3}},
     )
 
 
@@ -131,51 +196,89 @@ STAGES = (
     Stage(
         "The follower",
         [
-            _follower_check(
-                "A follower appends entries that continue its log, and acknowledges them.",
-                _append(4, 2, 3, 3),
-                _expect(log_terms=[1, 1, 2, 2, 3, 3]),
-                _expect_reply(6),
+            *checks_of(
+                "_missing_entries",
+                _follower_check(
+                    "A follower lacks all entries that continue its log.",
+                    [1, 1, 2, 2, 3, 3],
+                    _compare(4, 2, 3, 3, missing=[5, 6]),
+                ),
+                _follower_check(
+                    "A follower rejects an append unless it has the previous entry, with the same "
+                    "term.",
+                    [1, 1, 1, 3, 3, 3],
+                    _compare(5, 3, 3, missing=None),
+                    _compare(4, 3, 3, missing=None),
+                    _compare(3, 1, missing=None),
+                ),
+                _follower_check(
+                    "A late or repeated append removes no entries, because none is missing.",
+                    [1, 1, 2, 2, 3],
+                    _compare(1, 1, 1, missing=[]),
+                    _compare(4, 2, missing=[]),
+                ),
+                _follower_check(
+                    "Every log matches at index 0, whose term is 0.",
+                    [1, 1, 2, 2, 3],
+                    _compare(0, 0, missing=[]),
+                ),
+                _follower_check(
+                    "The missing entries start at the first one that conflicts.",
+                    [1, 1, 3, 3, 3],
+                    _compare(1, 1, 1, 3, 3, 3, missing=[3, 4, 5]),
+                ),
+                _follower_check(
+                    "An append can overlap the end of the log. Only its new entries are missing.",
+                    [1, 1, 2, 2, 3],
+                    _compare(2, 1, 2, 2, 3, missing=[5]),
+                ),
             ),
-            _follower_check(
-                "A follower rejects an append unless it has the previous entry, with the same "
-                "term.",
-                _append(5, 3, 3),
-                _expect_reply(None),
-                _append(4, 3, 3),
-                _expect_reply(None),
-                _append(3, 1),
-                _expect_reply(None),
-                _expect(log_terms=[1, 1, 2, 2]),
-            ),
-            _follower_check(
-                "A conflicting entry is replaced, together with all entries after it.",
-                _append(0, 0, 1, 1, 3),
-                _expect(log_terms=[1, 1, 3]),
-                _expect_reply(3),
-            ),
-            _follower_check(
-                "A conflicting entry is also replaced if it is the last one.",
-                _append(3, 2, 3, 3),
-                _expect(log_terms=[1, 1, 2, 3, 3]),
-            ),
-            _follower_check(
-                "A late or repeated append removes no entries, and lowers no index.",
-                _append(4, 2, 3, commit=1),
-                _append(1, 1, 1),
-                _expect(log_terms=[1, 1, 2, 2, 3], commit=1),
-                _expect_reply(5),
-            ),
-            _follower_check(
-                "A follower commits what the leader has committed, but only as far as the logs "
-                "are known to match.",
-                _append(2, 1, commit=1),
-                _expect(commit=1),
-                _expect_reply(2),
-                _append(2, 1, commit=4),
-                _expect(commit=2),
-                _append(1, 1, commit=4),
-                _expect(commit=2),
+            *checks_of(
+                "_accept_append",
+                _follower_check(
+                    "A follower appends entries that continue its log, and acknowledges them.",
+                    [1, 1, 2, 2, 3, 3],
+                    _append(4, 2, 3, 3),
+                    _expect(log_terms=[1, 1, 2, 2, 3, 3]),
+                    _expect_reply(6),
+                ),
+                _follower_check(
+                    "A conflicting entry is replaced, together with all entries after it.",
+                    [1, 1, 3],
+                    _append(0, 0, 1, 1, 3),
+                    _expect(log_terms=[1, 1, 3]),
+                    _expect_reply(3),
+                ),
+                _follower_check(
+                    "A conflicting entry is also replaced if it is the last one.",
+                    [1, 1, 2, 3, 3],
+                    _append(3, 2, 3, 3),
+                    _expect(log_terms=[1, 1, 2, 3, 3]),
+                ),
+                _follower_check(
+                    "An append proves that the logs match only up to its last entry.",
+                    [1, 1, 3, 3],
+                    _append(2, 1),
+                    _expect_reply(2),
+                ),
+                _follower_check(
+                    "A follower commits what the leader has committed, but only as far as the logs "
+                    "are known to match.",
+                    [1, 1, 3, 3],
+                    _append(2, 1, commit=1),
+                    _expect(commit=1),
+                    _append(2, 1, commit=4),
+                    _expect(commit=2),
+                ),
+                _follower_check(
+                    "A late or repeated append removes no entries, and lowers no index.",
+                    [1, 1, 2, 2, 3],
+                    _append(4, 2, 3, commit=2),
+                    _append(1, 1, 1, commit=1),
+                    _append(0, 0, 1, commit=2),
+                    _expect(log_terms=[1, 1, 2, 2, 3], commit=2),
+                    _expect_reply(5),
+                ),
             ),
         ],
     ),
@@ -187,80 +290,108 @@ STAGES = (
                 "have reached.",
                 _check_majority_value,
             ),
-            _scripts.new(
-                "The leader commits with `_commit_as_leader`.",
-                ["campaign", 1],
-                _check_leader_helper,
-                config=_CONFIG,
-            ),
-            *_scripts.existing(
-                "The leader commits an entry that a majority has stored.", "entries-reach-all-nodes"
-            ),
-            _scripts.new(
-                "A minority commits nothing, and a majority does not wait for the rest.",
-                ["campaign", 2],
-                ["stabilize"],
-                ["propose", 2, "x"],
-                _expect(commit=1),
-                ["deliver", 2, 1],
-                ["deliver", 1, 2],
-                _expect(commit=2),
-                config=_CONFIG,
-            ),
-            _scripts.new(
-                "The leader counts its own copy only once it is on disk.",
-                ["campaign", 1],
-                ["stabilize"],
-                _acknowledge_before_leader_syncs,
-                config=_CONFIG,
-            ),
-            *_scripts.existing(
-                "The only voter is a majority by itself.", "single-node-elects-itself"
-            ),
-            _scripts.new(
-                "The leader's commit index never decreases.",
-                ["campaign", 2],
-                ["stabilize"],
-                ["propose", 2, "x"],
-                ["stabilize"],
-                _replace_followers,
-                _expect(commit=2),
-                config=_CONFIG,
-            ),
-            _scripts.new(
-                "The leader never commits an entry of an earlier term by counting copies (figure "
-                "8).",
-                ["campaign", 2],
-                ["deliver", 2, 1],
-                ["deliver", 1, 2],
-                [
-                    "send",
-                    {
-                        "type": "append_entries_reply",
-                        "from": 1,
-                        "to": 2,
-                        "term": 4,
-                        "success": True,
-                        "match_index": 4,
-                    },
-                ],
-                _expect(role="leader", commit=0),
-                config=_CONFIG,
-                init=_LOG,
+            *checks_of(
+                "advance_commit",
+                _scripts.new(
+                    "The leader commits with `_commit_as_leader`.",
+                    ["campaign", 1],
+                    _check_leader_helper,
+                    config=_CONFIG,
+                ),
+                *_scripts.existing(
+                    "The leader commits an entry that a majority has stored.",
+                    "entries-reach-all-nodes",
+                ),
+                _scripts.new(
+                    "A minority commits nothing, and a majority does not wait for the rest.",
+                    ["campaign", 2],
+                    ["stabilize"],
+                    ["propose", 2, "x"],
+                    _expect(commit=1),
+                    ["deliver", 2, 1],
+                    ["deliver", 1, 2],
+                    _expect(commit=2),
+                    config=_CONFIG,
+                ),
+                _scripts.new(
+                    "The leader commits exactly the entries that a majority has, even if its own "
+                    "log is longer.",
+                    ["campaign", 2],
+                    ["stabilize"],
+                    ["propose", 2, "x"],
+                    ["propose", 2, "y"],
+                    ["deliver", 2, 1],
+                    ["propose", 2, "z"],
+                    ["deliver_last", 1, 2],
+                    _expect(commit=3),
+                    config=_CONFIG,
+                ),
+                _scripts.new(
+                    "The leader counts its own copy only once it is on disk.",
+                    ["campaign", 1],
+                    ["stabilize"],
+                    _acknowledge_before_leader_syncs,
+                    config=_CONFIG,
+                ),
+                *_scripts.existing(
+                    "The only voter is a majority by itself.", "single-node-elects-itself"
+                ),
+                _scripts.new(
+                    "The leader's commit index never decreases.",
+                    ["campaign", 2],
+                    ["stabilize"],
+                    ["propose", 2, "x"],
+                    ["stabilize"],
+                    _replace_followers,
+                    _expect(commit=2),
+                    config=_CONFIG,
+                ),
+                _scripts.new(
+                    "The leader never commits an entry of an earlier term by counting copies "
+                    "(figure 8).",
+                    ["campaign", 2],
+                    ["deliver", 2, 1],
+                    ["deliver", 1, 2],
+                    [
+                        "say",
+                        "The append with the new leader's no-op is lost, but a heartbeat arrives.",
+                    ],
+                    ["drop", 2, 1],
+                    [
+                        "send",
+                        {
+                            "type": "append_entries",
+                            "from": 2,
+                            "to": 1,
+                            "term": 4,
+                            "prev_index": 4,
+                            "prev_term": 2,
+                        },
+                    ],
+                    ["deliver", 1, 2],
+                    _expect(role="leader", commit=0),
+                    config=_CONFIG,
+                    init={**_LOG, "1": _LOG["2"]},
+                ),
+                _scripts.new(
+                    "`advance_commit` does nothing on a node that is not the leader.",
+                    _advance_follower,
+                    _expect(commit=0),
+                    config=_CONFIG,
+                    init=_LOG,
+                ),
             ),
         ],
     ),
     Stage(
         "Catching up",
         [
-            _scripts.new(
-                "After a rejection, the leader steps back, but not past the last matching entry.",
-                ["campaign", 1],
-                ["deliver", 1, 3],
-                ["deliver", 3, 1],
-                _check_retry_index,
-                config=_CONFIG,
-                init={**_LOG, "1": {"log_terms": [1, 1, 3, 3]}},
+            *checks_of(
+                "_find_possible_match",
+                _retry_check([1, 1, 3, 3], [1, 1, 2, 2], last_match=2),
+                _retry_check([1, 1, 1, 3], [1, 1, 1, 2], last_match=3),
+                _retry_check([1, 1, 3, 3], [1, 1], last_match=2),
+                _retry_check([3], [], last_match=0),
             ),
             *_scripts.existing(
                 "The leader makes every follower's log equal to its own.",
@@ -270,15 +401,18 @@ STAGES = (
                 "minority-leaders-entries-are-replaced",
                 "follower-far-behind-gets-the-snapshot",
             ),
-            *_scripts.existing(
-                "An entry of the leader's own term commits all earlier entries.",
-                "figure8-current-term-entry-commits-earlier-entries",
-            ),
-            *_scripts.existing(
-                "Only the nodes in `state.members.voters` count, which may exclude a peer or the "
-                "leader.",
-                "learner-does-not-count-toward-majority",
-                "leader-that-leaves-does-not-count-itself",
+            *checks_of(
+                "advance_commit",
+                *_scripts.existing(
+                    "An entry of the leader's own term commits all earlier entries.",
+                    "figure8-current-term-entry-commits-earlier-entries",
+                ),
+                *_scripts.existing(
+                    "Only the nodes in `state.members.voters` count, which may exclude a peer or "
+                    "the leader.",
+                    "learner-does-not-count-toward-majority",
+                    "leader-that-leaves-does-not-count-itself",
+                ),
             ),
         ],
     ),

@@ -10,7 +10,15 @@ from unittest.mock import patch
 from message_queue.core.messages import AppendReply
 from message_queue.core.placement import ring
 from message_queue.core.replication.step import Quorum
-from testkit.labs.checks import Check, Scripts, Stage, expect_call, random_faults, require
+from testkit.labs.checks import (
+    Check,
+    Scripts,
+    Stage,
+    checks_of,
+    expect_call,
+    random_faults,
+    require,
+)
 from testkit.visualize import Recording
 
 _scripts = Scripts("queue")
@@ -105,13 +113,14 @@ def _leadership(player: Any) -> Any:
     return player.nodes[0].core.replicas[0].leadership
 
 
-def _reply(peer: int, upto: int, **expected: int) -> Callable[[Any], None]:
+def _reply(peer: int, upto: int, *, gap: bool = False, **expected: int) -> Callable[[Any], None]:
     """Return a step that gives the leader a reply, and then checks its view of node 1."""
 
     def check(player: Any) -> None:
         leadership = _leadership(player)
         event = f"node {peer} acknowledges record {upto} of {leadership.last}"
-        leadership.on_append_reply(peer, AppendReply(0, leadership.epoch, upto, gap=False))
+        event += ", with a gap" if gap else ""
+        leadership.on_append_reply(peer, AppendReply(0, leadership.epoch, upto, gap=gap))
         player.frame(event)
         for name, value in expected.items():
             actual = getattr(leadership.followers[1], name)
@@ -119,6 +128,19 @@ def _reply(peer: int, upto: int, **expected: int) -> Callable[[Any], None]:
                 actual == value,
                 f"{event}. Then `followers[1].{name}` is {actual}, but must be {value}",
             )
+
+    return check
+
+
+def _expect_calls(
+    method: str, step: Callable[[Any], None], *, is_called: bool
+) -> Callable[[Any], None]:
+    """Return a step that runs `step` and checks whether it calls one of the leader's methods."""
+
+    def check(player: Any) -> None:
+        with patch.object(_leadership(player), method) as mock:
+            step(player)
+        require(mock.called == is_called, f"`{method}` was {'not ' * is_called}called")
 
     return check
 
@@ -132,13 +154,9 @@ def _check_own_write(player: Any) -> None:
     )
 
 
-def _check_catching_up(player: Any) -> None:
-    leadership = _leadership(player)
-    follower = leadership.followers[1]
-    follower.sent = 0  # As after a timeout.
-    with patch.object(leadership, "send_missing") as send_missing:
-        _reply(1, 1, sent=1)(player)
-    require(send_missing.called, "`sent` is 1 and `last` is 2, but `send_missing` was not called")
+def _time_out(player: Any) -> None:
+    follower = _leadership(player).followers[1]
+    follower.sent = follower.match
 
 
 def _outcome(**outcomes: str) -> list[Any]:
@@ -152,28 +170,31 @@ _ONE, _THREE, _FOUR, _MOVING = (
     Quorum((2, 3, 4), (0, 1, 2)),
 )
 _START = ["wait", 500]  # The clock starts at 1,000 ms.
+_TWO_RECORDS = (_START, ["produce", 0, "a"], ["produce", 0, "b"], ["deliver", 0, 1])
 
 STAGES = (
     Stage(
         "The ring",
         [
             Check("Each virtual node has one pair, and the pairs are sorted.", _check_placement),
+            _walk_example("`_walk` returns a tuple of `copies` nodes.", (5, (0,))),
             _walk_example(
                 "A partition belongs to the next node clockwise.",
-                (5, (0,)),
                 (15, (4,)),
                 (35, (1,)),
                 (50, (0,)),
                 (70, (4,)),
             ),
             _walk_example(
-                "The walk continues from the highest point to the lowest.", (90, (0,)), (70, (4, 0))
+                "The replicas are distinct nodes, in clockwise order. A set has no order.",
+                (25, (1, 0)),
+                (15, (4, 1, 0)),
             ),
             _walk_example(
-                "The replicas are distinct nodes, in clockwise order.",
-                (25, (1, 0)),
+                "The walk continues from the highest point to the lowest.",
+                (90, (0,)),
+                (70, (4, 0)),
                 (50, (0, 4, 1)),
-                (15, (4, 1, 0)),
             ),
             Check(
                 "A new node takes over partitions, and none moves between the other nodes.",
@@ -225,97 +246,141 @@ STAGES = (
     Stage(
         "Quorum writes",
         [
-            *_scripts.existing(
-                "Both functions must commit, also for seq 0. Until then, the partition has no "
-                "serving leader (owner).",
-                "single-node",
-                "three-nodes-bootstrap-a-cluster",
+            *checks_of(
+                "on_own_write",
+                *_scripts.existing(
+                    "The leader records its own write in `own_match` and commits, also for seq 0. "
+                    "Until then, the partition has no serving leader (owner).",
+                    "single-node",
+                ),
             ),
-            *_scripts.existing(
-                "A message is committed exactly when a majority has it on disk.",
-                "produce-commits-on-two-disks",
-                "five-nodes-tolerate-two-failures",
-                "two-nodes-tolerate-no-failure",
+            *checks_of(
+                "on_append_reply",
+                *_scripts.existing(
+                    "A reply up to `last` raises `match` and commits, also for seq 0. Until then, "
+                    "the partition has no serving leader (owner).",
+                    "three-nodes-bootstrap-a-cluster",
+                ),
             ),
-            _scripts.new(
-                "The leader's own disk has only the records up to `upto`.",
-                _START,
-                ["hold_sync", 0],
-                ["produce", 0, "a"],
-                ["produce", 0, "b"],
-                _check_own_write,
+            *checks_of(
+                "on_own_write",
+                _scripts.new(
+                    "The leader's own disk has only the records up to `upto`.",
+                    _START,
+                    ["hold_sync", 0],
+                    ["produce", 0, "a"],
+                    ["produce", 0, "b"],
+                    _check_own_write,
+                ),
+                _scripts.new(
+                    "A message is committed when a majority has it on disk, also if the leader is "
+                    "last.",
+                    _START,
+                    ["hold_sync", 0],
+                    ["hold_sync", 2],
+                    ["produce", 0, "a"],
+                    ["settle"],
+                    _outcome(a="pending"),
+                    ["sync", 0],
+                    _outcome(a="ok"),
+                ),
             ),
-            _scripts.new(
-                "A reply raises `sent` to `match`, and the leader then sends the records after "
-                "`sent`.",
-                _START,
-                ["produce", 0, "a"],
-                ["produce", 0, "b"],
-                _check_catching_up,
+            *checks_of(
+                "on_append_reply",
+                _scripts.new(
+                    "A reply raises `sent` to `match`, and the leader then sends the records after "
+                    "`sent`.",
+                    *_TWO_RECORDS,
+                    _time_out,
+                    _expect_calls("send_missing", _reply(1, 1, match=1, sent=1), is_called=True),
+                ),
+                _scripts.new(
+                    "A late reply lowers neither `match` nor `sent`.",
+                    *_TWO_RECORDS,
+                    ["produce", 0, "c"],
+                    _reply(1, 2, match=2, sent=3),
+                    _reply(1, 1, match=2, sent=3),
+                ),
+                _scripts.new(
+                    "`send_missing` restarts the resend timer, so call it only if `sent` is below "
+                    "`last`.",
+                    *_TWO_RECORDS,
+                    _reply(1, 2),
+                    _expect_calls("send_missing", _reply(1, 2), is_called=False),
+                ),
+                _scripts.new(
+                    "A reply restarts the resend timer exactly if it advances `match`.",
+                    *_TWO_RECORDS,
+                    ["produce", 0, "c"],
+                    ["sleep", 10],
+                    ["tick", 0],
+                    _reply(1, 2, last_request_ms=1510),
+                    ["sleep", 10],
+                    ["tick", 0],
+                    _reply(1, 1, last_request_ms=1510),
+                    _reply(1, 2, last_request_ms=1510),
+                ),
+                _scripts.new(
+                    "A gap causes a resend only if its reply advances `match`.",
+                    _START,
+                    ["produce", 0, "a"],
+                    ["deliver", 0, 1],
+                    ["deliver", 1, 0],
+                    ["produce", 0, "b"],
+                    ["drop", 0, 1],
+                    ["produce", 0, "c"],
+                    ["deliver", 0, 1],
+                    _expect_calls("send_missing", _reply(1, 1, gap=True, sent=3), is_called=False),
+                ),
+                _scripts.new(
+                    "A reply from an unknown node, or for a record that does not exist, is "
+                    "ignored.",
+                    _START,
+                    ["produce", 0, "a"],
+                    _reply(7, 1, match=0),
+                    _reply(1, 2, match=0),
+                ),
+                _scripts.new(
+                    "Without a gap, a reply does not cause a resend of the records that are in "
+                    "flight.",
+                    _START,
+                    ["produce", 0, "a"],
+                    ["produce", 0, "b"],
+                    ["deliver_one", 0, 1],
+                    ["deliver", 1, 0],
+                    ["expect", {"in_flight": {"0>1": 1}}],
+                ),
+                _scripts.new(
+                    "If a reply advances `match` and reports a gap, the leader resends "
+                    "immediately.",
+                    _START,
+                    ["hold_sync", 1],
+                    ["hold_sync", 2],
+                    ["produce", 0, "a"],
+                    ["deliver", 0, 1],
+                    ["produce", 0, "b"],
+                    ["drop", 0, 1],
+                    ["produce", 0, "c"],
+                    ["deliver", 0, 1],
+                    ["release_sync", 1],
+                    ["settle"],
+                    _outcome(c="ok"),
+                ),
             ),
-            _scripts.new(
-                "A message is committed when a majority has it on disk, also if the leader is "
-                "last.",
-                _START,
-                ["hold_sync", 0],
-                ["hold_sync", 2],
-                ["produce", 0, "a"],
-                ["settle"],
-                _outcome(a="pending"),
-                ["sync", 0],
-                _outcome(a="ok"),
-            ),
-            _scripts.new(
-                "A late reply lowers neither `match` nor `sent`, and only a reply that advances "
-                "`match` restarts the resend timer.",
-                _START,
-                ["produce", 0, "a"],
-                ["produce", 0, "b"],
-                ["produce", 0, "c"],
-                ["sleep", 10],
-                ["tick", 0],
-                _reply(1, 2, match=2, sent=3, last_request_ms=1510),
-                ["sleep", 10],
-                ["tick", 0],
-                _reply(1, 1, match=2, sent=3),
-                _reply(1, 2, last_request_ms=1510),
-            ),
-            _scripts.new(
-                "A reply from an unknown node, or for a record that does not exist, is ignored.",
-                _START,
-                ["produce", 0, "a"],
-                _reply(7, 1, match=0),
-                _reply(1, 2, match=0),
-            ),
-            _scripts.new(
-                "Without a gap, a reply does not cause a resend of the records that are in flight.",
-                _START,
-                ["produce", 0, "a"],
-                ["produce", 0, "b"],
-                ["deliver_one", 0, 1],
-                ["deliver", 1, 0],
-                ["expect", {"in_flight": {"0>1": 1}}],
-            ),
-            _scripts.new(
-                "If a reply advances `match` and reports a gap, the leader resends immediately.",
-                _START,
-                ["hold_sync", 1],
-                ["hold_sync", 2],
-                ["produce", 0, "a"],
-                ["deliver", 0, 1],
-                ["produce", 0, "b"],
-                ["drop", 0, 1],
-                ["produce", 0, "c"],
-                ["deliver", 0, 1],
-                ["release_sync", 1],
-                ["settle"],
-                _outcome(c="ok"),
-            ),
-            *_scripts.existing(
-                "A committed message survives lost frames and a change of the leader.",
-                "lost-and-reordered-frames",
-                "fail-over",
-                "joining-node-receives-its-partition",
+            *checks_of(
+                ("on_own_write", "on_append_reply"),
+                *_scripts.existing(
+                    "A message is committed exactly when a majority has it on disk.",
+                    "produce-commits-on-two-disks",
+                    "five-nodes-tolerate-two-failures",
+                    "two-nodes-tolerate-no-failure",
+                ),
+                *_scripts.existing(
+                    "A committed message survives lost frames and a change of the leader.",
+                    "lost-and-reordered-frames",
+                    "fail-over",
+                    "joining-node-receives-its-partition",
+                ),
             ),
         ],
     ),
