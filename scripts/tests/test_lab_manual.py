@@ -9,6 +9,7 @@ from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
 from scripts.tests.manual_pages import code_blocks, shell_lines
 from scripts.tests.sandbox import ROOT
 from testkit.labs.catalog import LABS
+from testkit.tests.lab_files import zip_files
 
 pytestmark = [*CHECKOUT_MARKS, pytest.mark.full]
 ELECTION_FILE = LABS[0].files[0].path
@@ -30,19 +31,32 @@ def test_student_sees_the_documented_failure(checkout):
     assert example.text in checkout.shell(check, exit_code=2)
 
 
+def test_check_passes_its_options_to_the_grader(checkout):
+    checkout.shell("./scripts/lab.sh 4")
+    with (checkout.root / ".run/lab-4" / LABS[3].files[0].path).open("a") as file:
+        file.write("print('my output')\n")
+    assert "my output" not in checkout.shell("./scripts/lab.sh 4 check --no_browser", exit_code=1)
+    assert "my output" in checkout.shell("./scripts/lab.sh 4 check --debug", exit_code=1)
+
+
 def test_lecturer_exports_and_grades(checkout):
     checkout.run_examples("docs/labs.md", "Hand out a lab")
-    submissions = checkout.root / "submissions"
-    submissions.mkdir()
-    shutil.copy(ROOT / ELECTION_FILE, submissions / "ann.py")
-    shutil.copy(checkout.root / ".run/lab-1.zip", submissions / "bob.zip")
-    (submissions / "cyd.py").write_text("import os\nos._exit(0)\n")
+    files = {
+        "Ann_1_assignsubmission_file/election.py.txt": (ROOT / ELECTION_FILE)
+        .read_text("utf-8")
+        .encode("utf-16"),
+        "Bob_2_assignsubmission_file/lab.zip": (checkout.root / ".run/lab-1.zip").read_bytes(),
+        "Cyd_3_assignsubmission_file/cyd.py": b"import os\nos._exit(0)\n",
+    }
+    (checkout.root / "submissions.zip").write_bytes(zip_files(files))
     checkout.run_examples("docs/labs.md", "Grade submissions")
     results = checkout.root / ".run/lab-1-grades"
     with (results / "grades.csv").open(encoding="utf-8-sig", newline="") as file:
-        scores = {row["Submission"]: row["Stages passed"] for row in csv.DictReader(file)}
-    assert scores == {"ann.py": "5", "bob.zip": "0", "cyd.py": "0"}
-    assert [page.name for page in results.glob("*.html")] == ["bob.zip.html"]
+        rows = {row["Submission"]: row for row in csv.DictReader(file)}
+    scores = {name: row["Stages passed"] for name, row in rows.items()}
+    assert scores == {"Ann_1": "5", "Bob_2": "0", "Cyd_3": "0"}
+    assert "copy of the repository's solution" in rows["Ann_1"]["Remarks"]
+    assert [page.name for page in results.glob("*.html")] == [rows["Bob_2"]["Replay"]]
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 Without arguments, list the labs. With a number, create the copy in .run/lab-N. The action `check`
 grades that copy. For lecturers, `export` writes a new copy to .run/lab-N.zip, and `grade` grades a
-directory of submissions.
+directory of submissions or a course site's download.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from pathlib import Path
 
 from testkit.labs import submissions, workspace
 from testkit.labs.catalog import LABS, Lab
+from testkit.labs.grader import CHECK_OPTIONS
 from testkit.labs.skeleton import SkeletonError
+from testkit.labs.submissions.results import escape
 from testkit.sim.loading import ROOT
 
 RUN_DIR = ROOT / ".run"
@@ -31,26 +33,25 @@ def _create(lab: Lab, directory: Path, command: str) -> None:
     print(f"Skip the handout's installation, and check your work with:\n  {command} check")
 
 
-def _check(directory: Path, command: str) -> int:
+def _check(directory: Path, command: str, options: list[str]) -> int:
     if not (directory / "check.py").exists():
         raise SystemExit(f"error: this lab has not been started. Run: {command}")
-    return subprocess.run([sys.executable, "check.py"], cwd=directory, check=False).returncode
+    check = [sys.executable, "check.py", *options]
+    return subprocess.run(check, cwd=directory, check=False).returncode
 
 
-def _grade(lab: Lab, directory: Path) -> None:
-    paths = submissions.find_submissions(directory) if directory.is_dir() else []
-    if not paths:
-        raise SystemExit(f"error: {directory} is not a directory that contains submissions")
+def _grade(lab: Lab, path: Path) -> None:
     results = RUN_DIR / f"lab-{lab.number}-grades"
-    results.mkdir(parents=True, exist_ok=True)
-    grades = {}
-    for path in paths:
-        grade = grades[path.name] = submissions.grade(lab, path, results / f"{path.name}.html")
-        score = (
-            f"{grade.passed_count} of {len(grade.stages)} stages." if grade.stages else "0 stages."
-        )
-        print(f"{path.name}: {score}", *grade.failure.splitlines()[:1], flush=True)
-        submissions.write_table(grades, results / "grades.csv")  # An interrupt keeps these rows.
+    try:
+        for name, report in submissions.grade_all(lab, path, results):
+            total = f" of {len(report.stages)}" if report.stages else ""
+            summary = [f"{name}: {report.passed_count}{total} stages."]
+            print(*map(escape, summary + report.failure.splitlines()[:1]), flush=True)
+            missing = [f"Missing: {', '.join(report.missing)}"] if report.missing else []
+            for remark in report.remarks + (missing if report.graded else []):
+                print(f"  {escape(remark)}", flush=True)
+    except submissions.SubmissionError as error:
+        raise SystemExit(f"error: cannot grade {path}, because {error}") from error
     print(f"\ngrades.csv and the replay of each failure are in {results}")
 
 
@@ -59,13 +60,26 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="lab", description=__doc__)
     parser.add_argument("number", nargs="?", type=int, choices=[lab.number for lab in LABS])
     parser.add_argument("action", nargs="?", type=str.lower, choices=["check", "export", "grade"])
-    parser.add_argument("directory", nargs="?", type=Path, help="the submissions to grade")
+    parser.add_argument(
+        "directory", nargs="?", type=Path, help="the directory or ZIP file to grade"
+    )
+    for option, description in CHECK_OPTIONS.items():
+        parser.add_argument(
+            option,
+            action="append_const",
+            const=option,
+            dest="options",
+            default=[],
+            help=f"with `check`, {description}",
+        )
     # The wrapper scripts pass their own name for the hints, and the user's working directory.
     parser.add_argument("--called", default="python -m testkit.labs", help=argparse.SUPPRESS)
     parser.add_argument("--called_in", type=Path, default=Path(), help=argparse.SUPPRESS)
     args = parser.parse_intermixed_args(argv)
     if (args.action == "grade") != (args.directory is not None):
-        parser.error("`grade` needs a directory, and no other action takes one")
+        parser.error("`grade` needs a directory or a ZIP file, and no other action takes one")
+    if args.options and args.action != "check":
+        parser.error(f"only `check` takes {args.options[0]}")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
     if args.number is None:
@@ -77,7 +91,7 @@ def main(argv: list[str] | None = None) -> int:
     try:
         match args.action:
             case "check":
-                return _check(directory, command)
+                return _check(directory, command, args.options)
             case "export":
                 workspace.export(lab, archive := directory.with_suffix(".zip"))
                 print(f"Give this file to your students: {archive}")
