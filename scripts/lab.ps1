@@ -3,10 +3,10 @@
 Write part of a protocol yourself, in a copy of the real service.
 
 .DESCRIPTION
-usage: lab.ps1 [N [check | export | grade DIRECTORY]]
+usage: lab.ps1 [N [check [--debug] [--no_browser] | export | grade DIRECTORY_OR_ZIP]]
 
 Without arguments, this lists the labs. With a number, it creates the copy in .run\lab-N, which check grades.
-For lecturers, export writes a new copy to a ZIP file, and grade grades a directory of submissions.
+For lecturers, export writes a new copy to a ZIP file, and grade grades a directory or a ZIP file of submissions.
 
 .EXAMPLE
 .\scripts\lab.ps1 1 check

@@ -30,7 +30,7 @@ def _create(lab: Lab, directory: Path, command: str) -> None:
         workspace.write_files(workspace.build_files(lab), directory)
     print(f"Lab {lab.number}: {lab.title}\n\nRead the handout:\n  {directory / 'README.md'}")
     print("Complete each TODO in:", *(directory / file.path for file in lab.files), sep="\n  ")
-    print(f"Skip the handout's installation, and check your work with:\n  {command} check")
+    print(f"Check your work with:\n  {command} check")
 
 
 def _check(directory: Path, command: str, options: list[str]) -> int:
