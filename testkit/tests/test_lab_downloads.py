@@ -81,6 +81,10 @@ def test_classroom_download_attributes_only_named_files(download):
         "Dewi - election.py": b"d",
         "Dewi - my notes.pdf": b"",
         "election_1122.py": b"e",
+        "1122_laporan.pdf": b"",
+        "Lab1_Fay.zip": zip_files({"election.py": b"f"}),
+        "Lab 1 Report FAY.docx": b"",
+        "1133_laporan.pdf": b"",
     }
     assert read_rows(download(files)) == {
         "election.py?": "a",
@@ -89,6 +93,8 @@ def test_classroom_download_attributes_only_named_files(download):
         "laporan.pdf?": "",
         "Dewi - election.py": "d",
         "election_1122.py": "e",
+        "Lab1_Fay.zip": "f",
+        "1133_laporan.pdf": "",
     }
 
 
@@ -112,6 +118,11 @@ def test_files_of_a_larger_lab_are_joined_only_by_a_students_name(download):
 def test_each_directory_and_file_is_a_student(download):
     files = {"ann/election.py": b"a", "bob.zip": zip_files({"x.py": b"b"}), "cyd.py": b"c"}
     assert read_rows(download(files)) == {"ann": "a", "bob.zip": "b", "cyd.py": "c"}
+
+
+def test_extracted_service_directory_does_not_hide_the_class(tmp_path):
+    write_files({"ann.py": b"a", "bob/election.py": b"b", ELECTION.files[0].path: b"c"}, tmp_path)
+    assert read_rows(tmp_path) == {"ann.py": "a", "bob": "b", ELECTION.directory: "c"}
 
 
 def test_several_downloads_stay_apart(tmp_path):
@@ -207,14 +218,14 @@ def test_table_keeps_names_as_text(tmp_path):
     ]
 
 
-CONVERTED = ["=A1", " +1", "-a", "@a", "＝A1", "0042", "1" * 18, "1e5", "3-4", "Mar 1", "TRUE"]
+CONVERTED = ["=A1", " +1", "-a", "@a", "＝A1", "0042", "1" * 12, "1e5", "3-4", "Mar 1", "TRUE"]
 
 
 @pytest.mark.parametrize(
     ("text", "cell"),
     [
         *((text, f"'{text}") for text in CONVERTED),
-        *((text, text) for text in ["0042.py", "Mae", "李雷", "Ann_12"]),
+        *((text, text) for text in ["1122", "1" * 11, "0042.py", "Mae", "李雷", "Ann_12"]),
         ("\t=A1", "\\t=A1"),
         ("a\0\x1b[2J\u202e\udce9", "a\\x00\\x1b[2J\\u202e\\udce9"),
     ],

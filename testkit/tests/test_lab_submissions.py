@@ -147,7 +147,7 @@ def test_other_version_is_reported(select):
     selection = select({"election.py": WORK, "election (1).py": WORK + b"x = 1"})
     assert chosen(selection) == ["election.py"]
     assert selection.ignored == ["ann/election (1).py (another version)"]
-    assert selection.remarks == ["Another version of election.py was ignored."]
+    assert selection.remarks == ["ann/election.py was chosen instead of ann/election (1).py."]
 
 
 @pytest.mark.parametrize(

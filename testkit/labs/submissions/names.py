@@ -44,6 +44,11 @@ def find_base_name(entry: Entry) -> str:
     return name[: suffix.start()] if suffix else PurePosixPath(name).stem
 
 
+def remove_generic_words(name: str) -> str:
+    """Return `name` without the words that describe a file. "Lab 1 Report_Ann" becomes "Ann"."""
+    return _GENERIC_WORDS.sub("", name).strip(_SEPARATORS)
+
+
 def find_student(lab: Lab, entry: Entry) -> str:
     """Return the part of the entry's name that can identify a student, or "" if it has none.
 
@@ -52,7 +57,7 @@ def find_student(lab: Lab, entry: Entry) -> str:
     """
     stems = word_pattern(*(PurePosixPath(file.path).stem for file in lab.files))
     name = stems.sub("", find_base_name(entry))
-    if not any(character.isalnum() for character in _GENERIC_WORDS.sub("", name)):
+    if not any(character.isalnum() for character in remove_generic_words(name)):
         return ""
     sides = [side.strip(_SEPARATORS) for side in name.split(" - ")]
-    return " - ".join(side for side in sides if _GENERIC_WORDS.sub("", side).strip(_SEPARATORS))
+    return " - ".join(side for side in sides if remove_generic_words(side))

@@ -19,6 +19,9 @@ _NOT_TEXT: Final = re.compile(
     rf"[=+\-@#'].*|true|false|(?=.*\d)([\d\s.,:/%$€£()+\-e]|[ap]m|{_MONTH})+",
     re.IGNORECASE | re.DOTALL,
 )
+# These numbers keep their digits, and an apostrophe would break a lookup in the class list. Excel
+# displays longer ones with an exponent.
+_PLAIN_NUMBER: Final = re.compile(r"[1-9][0-9]{0,10}")
 _RESERVED_ON_WINDOWS: Final = re.compile(r"(con|prn|aux|nul|com\d|lpt\d) *(\.|$)", re.IGNORECASE)
 _MAX_CELL_CHARACTERS: Final = 30_000  # Excel's limit is 32,767.
 _MAX_NAME_BYTES: Final = 120
@@ -65,7 +68,7 @@ def _format_cell(*lines: str) -> str:
     text = "\n".join(map(escape, lines))[:_MAX_CELL_CHARACTERS]
     # Some spreadsheets accept full-width signs and digits.
     is_converted = _NOT_TEXT.fullmatch(unicodedata.normalize("NFKC", text).strip())
-    return f"'{text}" if is_converted else text
+    return f"'{text}" if is_converted and not _PLAIN_NUMBER.fullmatch(text) else text
 
 
 def _format_report(grade: Grade) -> dict[str, str]:

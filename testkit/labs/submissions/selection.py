@@ -210,8 +210,13 @@ class _Selector:
                 )
             others = [each for each in candidates if each.file.text != best.file.text]
             self._reasons |= {each.file: "identical" for each in candidates if each not in others}
-            if any(each.has_definitions and each.origin >= _Origin.COPY for each in others):
-                selection.remarks.append(f"Another version of {name} was ignored.")
+            selection.remarks += _shorten(
+                [
+                    f"{best.file.path} was chosen instead of {each.file.path}."
+                    for each in others
+                    if each.has_definitions and each.origin >= _Origin.COPY
+                ]
+            )
 
     def _explain_absence(self, unreadable: Sequence[str]) -> str:
         if unreadable:

@@ -101,10 +101,12 @@ def _group_other_entries(lab: Lab, entries: Sequence[Entry]) -> list[Submission]
         by_student[student.casefold()] = submission
         if base_names[names.COUNTER.sub("", entry.name)] > 1:
             submission.remarks.append("Several files have this name. Look up their owners.")
+    # Documents do not affect a grade, so a looser match is safe for them.
+    owners = {names.remove_generic_words(key): each for key, each in by_student.items()}
     for entry in documents:
         student = names.find_student(lab, entry)
-        keys = [key.casefold() for key in (student, *student.split(" - "))]
-        if owner := next((by_student[key] for key in keys if key in by_student), None):
+        keys = map(names.remove_generic_words, (student, *student.split(" - ")))
+        if owner := next(filter(None, (owners.get(key.casefold()) for key in keys)), None):
             owner.entries.append(entry)
         else:
             submissions.append(
@@ -196,7 +198,8 @@ def _has_drive_name(entry: Entry) -> bool:
 def _is_one_submission(lab: Lab, entries: Sequence[Entry]) -> bool:
     """Return whether the lecturer has passed a single student's directory instead of a class."""
     python_names = [entry.name.lower() for entry in entries if _is_python(entry)]
-    return _is_project(entries) or (
+    # A service's directory proves nothing, because extracting one student's ZIP file can create it.
+    return any(entry.name == "testkit" for entry in entries) or (
         len(lab.files) > 1
         and not any(map(_is_container, entries))
         and sorted(python_names) == sorted(Path(file.path).name for file in lab.files)
