@@ -34,8 +34,8 @@ PROTOCOL = Protocol(
         "happens to nodeB's copy before nodeA reaches M?",
         "Click [Start over], [Read: nodeA], [Read: nodeB], [Deliver all], "
         "[Cut the link between home and nodeB], [Write: nodeA] and [Run for 1 s]. What did the "
-        "write have to wait for? A grant's lease counts from the request, so why does nodeA end in "
-        "I instead of M?",
+        "write have to wait for? Why does nodeA end in I instead of M? Hint: a grant's lease "
+        "starts with the request.",
     ),
     scenario={
         "config": {"nodes": NODES, "auto_heartbeats": True},
