@@ -5,9 +5,9 @@ Run the tests.
 .DESCRIPTION
 usage: test.ps1 [--full] [pytest arguments]
 
-The default is the quick suite. Unless a path is given, it leaves out testkit\slow-tests.txt.
---full adds browsers, third-party clients, the commands in the manuals and the long simulations.
-Paths are relative to the repository's root.
+The default is the quick suite. Without a path or -k, it leaves out the files that are listed in
+testkit\slow-tests.txt. --full adds browsers, third-party clients, the commands in the manuals and
+the long simulations. Paths are relative to the repository's root.
 
 $env:TEST_WORKERS is the number of test processes. The default is 4, because tests of real nodes
 spend much of their time waiting. 0 runs all tests in one process, which --pdb and -s require.

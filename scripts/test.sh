@@ -3,8 +3,9 @@
 # usage: test.sh [--full] [pytest arguments]
 # Example: test.sh queue-py -k recovery
 #
-# The default is the quick suite. Unless a path is given, it leaves out testkit/slow-tests.txt.
-# --full adds browsers, third-party clients, the commands in the manuals and the long simulations.
+# The default is the quick suite. Without a path or -k, it leaves out the files that are listed in
+# testkit/slow-tests.txt. --full adds browsers, third-party clients, the commands in the manuals and
+# the long simulations.
 #
 # TEST_WORKERS is the number of test processes. The default is 3 on up to two cores, and otherwise 4.
 # 0 runs all tests in one process, which --pdb and -s require.
@@ -21,7 +22,7 @@ for argument in "$@"; do
 done
 [ "$suite" = quick ] || requirements+=("$ROOT/testkit/requirements-full.txt")
 
-# The tests compile the modules that they import, which are a small part of what pip would compile.
+# pip would compile every installed module to bytecode, although the tests import only a few.
 PIP_COMPILE=0 prepare "$VENV" "${requirements[@]}"
 cd "$ROOT"
 # The tests start hundreds of nodes. Without cached bytecode, each would compile its service again.

@@ -5,7 +5,7 @@ the quick suite by default and installs only what that suite needs. If the comma
 test files, all their tests run.
 
 The scripts also pass `--skip-slow`, which leaves the files in slow-tests.txt out of the quick suite
-unless the command line names a path. Those files are not even imported, because every worker
+unless the command line has a path or `-k`. Those files are not even imported, because every worker
 collects every file, and that takes a large part of the run.
 """
 
@@ -31,13 +31,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--skip-slow",
         action="store_true",
-        help=f"Without a path, leave the files in {SLOW_TESTS.name} out of the quick suite.",
+        help=f"Without a path or -k, leave the files in {SLOW_TESTS.name} out of the quick suite.",
     )
 
 
 def _skips_slow_files(config: pytest.Config) -> bool:
-    has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
-    return config.option.skip_slow and config.option.suite == "quick" and not has_paths
+    has_selection = config.args_source is pytest.Config.ArgsSource.ARGS or config.option.keyword
+    return config.option.skip_slow and config.option.suite == "quick" and not has_selection
 
 
 @cache

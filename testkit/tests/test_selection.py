@@ -46,6 +46,7 @@ def test_suite_selects_tests_by_marker(tmp_path, suite, path, expected):
     [
         (["--suite=quick", "--skip-slow"], set()),
         (["--suite=quick", "--skip-slow", "."], {"quick"}),
+        (["--suite=quick", "--skip-slow", "-k", "quick"], {"quick"}),
         (["--suite=quick"], {"quick"}),
         (["--suite=full", "--skip-slow"], {"quick", "slow"}),
     ],
