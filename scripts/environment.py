@@ -21,6 +21,7 @@ from interpreter import (
     NEWEST_TESTED_PYTHON,
     InstallationError,
     Interpreter,
+    format_remedy,
     interpreter_path,
     obtain_uv,
     probe,
@@ -60,11 +61,11 @@ def _create(directory: Path) -> Interpreter:
 
 
 def _add_pip(interpreter: Interpreter) -> None:
-    """Install pip into a new environment, or into one that uv has created."""
+    """Install pip into an environment that lacks it, such as a new one or one from uv."""
     if interpreter.has_venv:
         command = [interpreter.path, "-m", "ensurepip", "--default-pip"]
     else:
-        command = [obtain_uv([]), "pip", "install", f"--python={interpreter.path}", "pip"]
+        command = [obtain_uv(), "pip", "install", f"--python={interpreter.path}", "pip"]
     if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode != 0:
         raise InstallationError("pip could not be added to it")
 
@@ -91,7 +92,10 @@ def prepare(directory: Path, requirements_files: list[Path]) -> None:
         for file in missing:
             command += ["-r", str(file)]
         if subprocess.run(command, check=False).returncode != 0:
-            raise SystemExit("error: pip could not install the requirements; see its output above")
+            raise SystemExit(
+                "error: pip could not install the requirements; see its output above. If an "
+                f"interrupted installation has damaged pip itself, delete {directory}."
+            )
         for file in missing:
             stamp = stamp_path(directory, file)
             stamp.parent.mkdir(exist_ok=True)
@@ -107,7 +111,11 @@ def main(argv: list[str]) -> None:
         echo(f"note: Python {current} is newer than {newest}, the newest tested version")
     try:
         prepare(Path(argv[0]), [Path(argument) for argument in argv[1:]])
-    except (InstallationError, OSError) as error:
+    except InstallationError as error:
+        raise SystemExit(
+            f"error: could not prepare {argv[0]}: {error}.\n{format_remedy()}"
+        ) from error
+    except OSError as error:
         raise SystemExit(f"error: could not prepare {argv[0]}: {error}") from error
 
 

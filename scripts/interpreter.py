@@ -92,7 +92,9 @@ def probe(*command: str | Path) -> Interpreter | None:
 def _list_interpreters() -> Iterator[Interpreter]:
     """Yield this interpreter, and then the others on `PATH`."""
     minors = range(NEWEST_TESTED_PYTHON[1], 7, -1)
-    names = [sys.executable, "python3", *(f"python3.{minor}" for minor in minors), "python"]
+    # In a virtual environment, the link leads to the base interpreter, which may have pip.
+    names = [sys.executable, os.path.realpath(sys.executable), "python3"]
+    names += [*(f"python3.{minor}" for minor in minors), "python"]
     # A bare name would make Windows prefer the directory of the running interpreter to `PATH`.
     commands = [[path] for path in map(shutil.which, names) if path]
     if sys.platform == "win32":
@@ -105,7 +107,9 @@ def _run(command: list[str | Path], **variables: str) -> None:
     try:
         subprocess.run(command, env={**os.environ, **variables}, stdout=sys.stderr, check=True)
     except subprocess.CalledProcessError as error:
-        raise InstallationError("the command above failed, as it does without a network") from error
+        raise InstallationError(
+            f"{Path(command[0]).name} failed, perhaps because there is no network"
+        ) from error
 
 
 def _find_uv() -> str | None:
@@ -114,9 +118,9 @@ def _find_uv() -> str | None:
     return shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *map(str, directories)]))
 
 
-def _install_uv(interpreters: list[Interpreter]) -> None:
-    """Install the pinned uv into `UV_DIRECTORY`, with the pip of any of the interpreters."""
-    installer = next((each for each in interpreters if each.has_pip or each.has_venv), None)
+def _install_uv() -> None:
+    """Install the pinned uv into `UV_DIRECTORY`, with the pip of any interpreter."""
+    installer = next((each for each in _list_interpreters() if each.has_pip or each.has_venv), None)
     if installer is None:
         raise InstallationError("uv is not installed, and there is no pip to install it")
     print(f"Installing uv {UV_VERSION} into {UV_DIRECTORY}", file=sys.stderr, flush=True)
@@ -136,14 +140,14 @@ def _install_uv(interpreters: list[Interpreter]) -> None:
             target.rename(UV_DIRECTORY)
 
 
-def obtain_uv(interpreters: list[Interpreter]) -> str:
+def obtain_uv() -> str:
     """Return the path of the user's uv, or else install one inside the checkout.
 
     Raises:
-        InstallationError: None of the interpreters has pip, or pip has failed.
+        InstallationError: No interpreter has pip, or pip has failed.
     """
     if _find_uv() is None:
-        _install_uv(interpreters)
+        _install_uv()
     uv = _find_uv()
     if uv is None:
         raise InstallationError(f"{UV_DIRECTORY} contains no uv that can be run")
@@ -156,7 +160,7 @@ def _format_range(newest: tuple[int, int]) -> str:
 
 def _find_with_uv(uv: str) -> str | None:
     """Return the path of a supported interpreter that uv has downloaded, or None."""
-    # Older versions of uv lack --managed-python, which is short for this preference.
+    # `--managed-python` has the same effect as the last option, but older versions of uv lack it.
     options = ["--no-project", "--system", "--python-preference=only-managed"]
     command = [uv, "python", "find", *options, _format_range(NEWEST_TESTED_PYTHON)]
     result = subprocess.run(command, capture_output=True, check=False)
@@ -188,14 +192,22 @@ def choose_remedy(interpreters: list[Interpreter]) -> str:
     if shutil.which("dnf"):
         return "sudo dnf install python3.12"  # Fedora, and RHEL 8 to 10, all have this version.
     uv = _find_uv()
-    # The package completes a recent Python. For an old one, it brings the pip that installs uv.
+    # Debian's venv package makes a recent Python usable. For an old Python, that package provides
+    # pip, with which the next attempt can install uv.
     lacks_installer = not uv and not any(each.has_pip or each.has_venv for each in interpreters)
-    minors = [each.minor for each in interpreters if each.is_recent or lacks_installer]
+    incomplete = [each for each in interpreters if not each.has_venv]
+    minors = [each.minor for each in incomplete if each.is_recent or lacks_installer]
     if minors and shutil.which("apt-get"):
         return f"sudo apt-get install python3.{max(minors)}-venv"
     if uv:
         return f'"{uv}" python install {version}'
     return "curl -LsSf https://astral.sh/uv/install.sh | sh"
+
+
+def format_remedy() -> str:
+    """Return the last lines of the message about a failed installation."""
+    command = choose_remedy(list(_list_interpreters()))
+    return f"Run this command with a network connection, and then try again:\n  {command}"
 
 
 def obtain_python() -> str:
@@ -210,7 +222,7 @@ def obtain_python() -> str:
         if interpreter is None or interpreter.defect:
             raise SystemExit(
                 f"error: {requirement}, but the variable PYTHON selects {selected}: "
-                f"{interpreter.defect if interpreter else 'does not run'}\n"
+                f"{interpreter.defect if interpreter else 'it does not run as Python 3'}\n"
                 "Remove that variable, and the script will find or install a suitable Python."
             )
         return interpreter.path
@@ -222,13 +234,9 @@ def obtain_python() -> str:
     defects = ", and ".join(dict.fromkeys(each.defect for each in interpreters))
     print(f"{requirement}, but {defects}. Getting one through uv.", file=sys.stderr, flush=True)
     try:
-        return _obtain_with_uv(obtain_uv(interpreters))
+        return _obtain_with_uv(obtain_uv())
     except (InstallationError, OSError) as error:
-        raise SystemExit(
-            f"error: could not get Python: {error}.\n"
-            f"Run this command with a network connection, and then try again:\n"
-            f"  {choose_remedy(interpreters)}"
-        ) from error
+        raise SystemExit(f"error: could not get Python: {error}.\n{format_remedy()}") from error
 
 
 if __name__ == "__main__":

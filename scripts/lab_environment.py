@@ -47,15 +47,15 @@ def _replace_process(python: str | Path, arguments: list[str]) -> NoReturn:
 
 
 def run(script: Path, *arguments: str) -> NoReturn:
-    """Run a script in place of this process. Use the lab's environment if this Python is unfit."""
+    """Replace this process with a script, in the lab's environment if this Python cannot run it."""
     _replace_process(sys.executable if _is_complete() else _prepare(), [str(script), *arguments])
 
 
 def enter() -> None:
-    """Return if this Python is fit for the lab, and otherwise restart in the lab's environment."""
+    """Restart this process in the lab's environment, unless its Python can already run the lab."""
     if _is_complete():
         return
     python = _prepare()
     # A restart in the same environment would repeat forever if a package had been uninstalled.
-    if Path(sys.prefix).resolve() != VENV.resolve():
+    if sys.version_info < MIN_PYTHON or Path(sys.prefix).resolve() != VENV.resolve():
         _replace_process(python, sys.argv)

@@ -53,7 +53,7 @@ parse_arguments() {
 }
 
 # find_python: print the path of an interpreter that is recent enough and can create virtual
-# environments. interpreter.py finds or installs it, and itself runs on any Python from 3.8.
+# environments. This needs only Python 3.8 or uv, with which it runs interpreter.py.
 find_python() {
   local candidate
   for candidate in ${PYTHON:+"$PYTHON"} python3 python3.{15..8} python; do

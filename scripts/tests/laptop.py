@@ -132,7 +132,8 @@ class Laptop:
     def add_bare_python(self, python: str | Path, *, has_venv: bool) -> None:
         """Install `python` without pip, as Debian and Ubuntu do."""
         directory = self.bin.with_name("bare")
-        subprocess.run([python, "-m", "venv", "--without-pip", directory], check=True)
+        # A symbolic link would lead the scripts to the complete interpreter.
+        subprocess.run([python, "-m", "venv", "--without-pip", "--copies", directory], check=True)
         if not has_venv:
             (packages,) = directory.glob("lib/*/site-packages")
             (packages / "hide.pth").write_text("import sys; sys.modules['ensurepip'] = None\n")

@@ -53,7 +53,7 @@ def add_package(venv: Path) -> Path:
     return (packages / "mine.py").relative_to(venv)
 
 
-def test_environment_without_pip_is_kept(tmp_path: Path) -> None:
+def test_environment_without_pip_is_not_deleted(tmp_path: Path) -> None:
     venv, requirements = tmp_path / ".venv", tmp_path / "requirements.txt"
     requirements.touch()
     subprocess.run([find_uv(), "venv", "--offline", "--python", sys.executable, venv], check=True)

@@ -125,6 +125,18 @@ def test_offline_machine_gets_one_command(laptop, scripts, shell, suffix, minor)
     assert not list(scripts.parent.glob(".*/*"))
 
 
+def test_remains_of_a_failed_venv_get_one_command(laptop, scripts, tmp_path):
+    """Without Debian's venv package, `python3 -m venv` leaves an environment that lacks pip."""
+    laptop.add_bare_python(sys.executable, has_venv=False)
+    laptop.add_program("apt-get", "/bin/false")
+    (tmp_path / "requirements.txt").touch()
+    laptop.variables["PYTHONPATH"] = str(ROOT)  # For nodekit.
+    venv = tmp_path / "bare"
+    result = laptop.run("python3", scripts / "environment.py", venv, tmp_path / "requirements.txt")
+    assert result.returncode == 1
+    assert result.stderr.endswith(f"apt-get install python3.{sys.version_info.minor}-venv\n")
+
+
 def test_failed_download_gets_one_command(laptop, scripts):
     laptop.add_program("python3", find_pyenv_python(10))
     laptop.add_program("uv", find_uv())
@@ -162,7 +174,9 @@ def test_exported_lab_needs_only_an_old_python(laptop, downloads, tmp_path):
     workspace.write_files(workspace.build_files(lab), directory)
     # Without a pin that is missing, any supported Python would count as complete.
     (directory / "requirements.txt").write_text("linked==1\n")
-    laptop.add_program("python3", find_pyenv_python(8))
+    # The student has created an environment with the old Python, and has activated it.
+    subprocess.run([find_pyenv_python(8), "-m", "venv", "--without-pip", directory / ".venv"])
+    laptop.add_program("python3", directory / ".venv/bin/python")
     laptop.variables |= downloads
     check, cluster = re.findall(r"^python3 .*", (directory / "README.md").read_text(), re.MULTILINE)
     result = laptop.run(*check.split(), cwd=directory)
