@@ -74,7 +74,11 @@ def _write_python_archive(directory: Path, url: str) -> None:
         for path in (f"bin/python3.{minor}", "bin/python3", f"lib/python3.{minor}"):
             archive.add(prefix / path, f"python/{path}", filter=select)
     download = {
-        "name": "cpython", "os": "linux", "libc": "gnu", "prerelease": "", "variant": None,
+        "name": "cpython",
+        "os": "linux",
+        "libc": "gnu",
+        "prerelease": "",
+        "variant": None,
         "arch": {"family": platform.machine(), "variant": None},
         **dict(zip(("major", "minor", "patch"), map(int, prefix.name.split(".")), strict=True)),
         "url": f"{url}/python.tar.gz",
