@@ -136,7 +136,8 @@ def test_examples_in_commands_manual(
 ) -> None:
     script = "\n".join(command for command, _ in shell_commands("docs/commands.md", "Examples"))
     output = installation.run("bash", "-ec", script, env=cluster_env).splitlines()
-    assert {"on one machine only", "cat.png", "pictures.dead  0", "s3cret"} <= set(output)
+    redriven = "pictures.dead  0          0      redriven"
+    assert {"on one machine only", "cat.png", redriven, "s3cret"} <= set(output)
 
 
 def test_examples_in_readme(installation: Installation, cluster_env: Mapping[str, str]) -> None:

@@ -40,7 +40,7 @@ def read_proc(pid: int, name: str) -> str:
 @linux_only
 def test_pause_kill_and_heal_in_classroom_mode(sandbox: Sandbox) -> None:
     assert "start.sh queue --classroom" in sandbox.run("break.sh", "queue", "kill", "nodeA").stderr
-    copy_sources(sandbox.root, "testkit/cluster")
+    copy_sources(sandbox.root, "testkit/cluster", "testkit/vendor")
     assert "in slow motion" in run_ok(sandbox, "start.sh queue --classroom")
     before = sandbox.pids("queue")
     proxy_pid = json.loads((sandbox.root / ".run/queue/faults/proxies.json").read_text())["pid"]
