@@ -20,6 +20,7 @@ from mesi_cache.vendor.nodekit.config import settings
 from mesi_cache.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
+    choose_peers_or_join,
     join_setting,
     peers_setting,
 )
@@ -98,8 +99,8 @@ class Config(settings.NodeConfig):
     addr: Address = addr_setting()
     advertise_addr: Address | None = advertise_addr_setting()
     peers: tuple[str, ...] = peers_setting(
-        "A node may omit itself. After the first start, the list is only used to find members that "
-        "have moved.",
+        "A node without --join may omit itself. After the first start, the list is only used to "
+        "find members that have moved.",
         parse_urls,
     )
     join: tuple[str, ...] = join_setting(parse=parse_urls)
@@ -178,6 +179,7 @@ class Config(settings.NodeConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        listed_urls = tuple(with_scheme(address, self.scheme) for address in self.peers)
         # The dataclass is frozen, so the fields are assigned through `vars`.
         vars(self)["peers"] = self._other_urls("--peers", self.peers)
         vars(self)["join"] = self._other_urls("--join", self.join)
@@ -185,12 +187,13 @@ class Config(settings.NodeConfig):
             (with_scheme(member, self.scheme), with_scheme(proxy, self.scheme))
             for member, proxy in self.dials
         )
-        if self.join and self.peers:
-            raise ConfigError("--join: cannot be combined with --peers")
         for flag, urls in (("--peers", self.peers), ("--join", self.join)):
             for url in urls:
                 if url.replace("//localhost:", "//127.0.0.1:") == self.url:
                     raise ConfigError(f"{flag}: {url} is this node: write its address as in --addr")
+        if self.peers and self.join:  # A list that names only this node counts as absent.
+            peers, join = choose_peers_or_join(listed_urls, self.join, {self.url})
+            vars(self).update(peers=self._other_urls("--peers", peers), join=join)
         for member, _ in self.dials:
             if member not in self.peers:
                 raise ConfigError(f"--dial: {member} is not among --peers")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import shlex
@@ -84,6 +85,40 @@ async def test_manual(package, tmp_path, import_path):
         await until(lambda: has_members(node2=True, node3=False, node4=True))
         await operator.run(remove_lost)
         await until(lambda: has_members(node2=True, node4=True))
+
+
+@pytest.mark.parametrize("package", ["lock_manager", "message_queue", "mesi_cache"])
+async def test_one_flag_list_founds_grows_and_restarts(package, tmp_path, import_path):
+    founders = "127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002"
+
+    def start(number):
+        address = f"127.0.0.1:{8000 + number}"
+        return operator.start(
+            f"{package} serve --id=pod-{number} --addr={address} --advertise_addr={address} "
+            f"--peers={founders} --join={founders} --behind_nat"
+        )
+
+    async def has_all_members():
+        rows = await operator.run(f"{package} members list --json")
+        members = sorted((row["id"], row["state"], row["connected"]) for row in rows)
+        return members == [(f"pod-{number}", "member", True) for number in range(len(nodes))]
+
+    async def wait_for_cluster():
+        for port, node in enumerate(nodes, 8000):
+            url = f"https://{operator.address(port)}/readyz"
+            await node.wait_url(url, tls=unverified_tls_context(), timeout_s=120)
+        await until(has_all_members, timeout_s=120)
+
+    with Operator(package, tmp_path, import_path) as operator:
+        nodes = [start(number) for number in range(3)]
+        await wait_for_cluster()
+
+        nodes += [start(3), start(4)]
+        await wait_for_cluster()
+
+        assert await asyncio.gather(*(node.terminate() for node in nodes)) == [0] * 5
+        nodes = [start(number) for number in range(5)]
+        await wait_for_cluster()
 
 
 async def test_store_lists_its_nodes_and_its_witness(tmp_path, import_path):

@@ -11,6 +11,7 @@ from message_queue.core.messages import MAX_MEMBERS
 from message_queue.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
+    choose_peers_or_join,
     find_own_index,
     join_setting,
     peers_setting,
@@ -52,7 +53,9 @@ class Config(NodeConfig):
         aliases=("dataDir",),
     )
     peers: tuple[Address, ...] = peers_setting("A stored ring overrides this list.")
-    join: tuple[Address, ...] = join_setting()
+    join: tuple[Address, ...] = join_setting(
+        "A node that is in --peers but not in --join still joins."
+    )
     found_with_majority: bool = setting(
         yes_or_no,
         "Bootstrap a new cluster after three seconds even if some of --peers are missing. This "
@@ -98,6 +101,12 @@ class Config(NodeConfig):
         super().__post_init__()
         if self.position >= 0:
             return
+        own_addresses = {self.public_addr, self.addr}
+        # A node that lists itself only in `--peers` keeps both lists, and joins. Released command
+        # lines add a node that way, as in `--peers=A,B,C,D --join=A`.
+        if own_addresses.isdisjoint(self.peers) or not own_addresses.isdisjoint(self.join):
+            peers, join = choose_peers_or_join(self.peers, self.join, own_addresses)
+            vars(self).update(peers=peers, join=join)
         if not (self.peers or self.join):
             vars(self)["peers"] = (self.public_addr,)  # The dataclass is frozen.
         if len(self.peers) > MAX_MEMBERS:

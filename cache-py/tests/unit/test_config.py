@@ -99,3 +99,20 @@ def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> No
     with pytest.raises(ConfigError, match=message) as caught:
         config.parse(WALKTHROUGH_FLAGS + flags, {})
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("peers", "join", "expected"),
+    [
+        ("a:1,b:1", "a:1,b:1", (("http://b:1",), ())),
+        ("http://a:1,b:1", "c:1", (("http://b:1",), ())),
+        ("b:1,c:1", "b:1", ((), ("http://b:1",))),
+        # A list that names only this node counts as absent.
+        ("a:1", "b:1", ((), ("http://b:1",))),
+        ("b:1", "a:1", (("http://b:1",), ())),
+    ],
+)
+def test_peers_decides_whether_node_joins(peers: str, join: str, expected: object) -> None:
+    flags = [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", f"--peers={peers}", f"--join={join}"]
+    parsed = config.parse(flags, {})
+    assert (parsed.peers, parsed.join) == expected

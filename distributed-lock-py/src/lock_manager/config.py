@@ -15,6 +15,7 @@ from lock_manager.vendor.nodekit.config import settings
 from lock_manager.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
+    choose_peers_or_join,
     find_own_index,
     join_setting,
     peers_setting,
@@ -130,6 +131,11 @@ class Config(settings.NodeConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._resolve_addresses()
+        if self.peers and self.join_addrs:
+            own_addresses = {self.public_raft_addr, self.raft_addr}
+            peers, join = choose_peers_or_join(self.peers, self.join_addrs, own_addresses)
+            http_addrs = self.peer_http_addrs if peers else ()
+            vars(self).update(peers=peers, join=join, peer_http_addrs=http_addrs)
         if self.join_addrs:
             self._check_join()
         else:
@@ -156,9 +162,9 @@ class Config(settings.NodeConfig):
             values["advertise_raft_addr"] = self.advertise_raft_addr or self.advertise_addr
 
     def _check_join(self) -> None:
-        if self.peers or self.peer_http_addrs:
+        if self.peer_http_addrs:
             raise ConfigError(
-                "--join: addresses cannot be combined with --peers or --peer_http_addrs"
+                "--join: addresses cannot be combined with --peer_http_addrs unless --peers is set"
             )
         for kind, address in (("raft", self.public_raft_addr), ("http", self.public_http_addr)):
             if address.is_wildcard:

@@ -103,3 +103,18 @@ def test_advertised_address_may_differ_from_listening_address() -> None:
     advertised["advertise_raft_addr"] = "three.example:7100"
     with pytest.raises(ConfigError, match=r"three\.example:7100"):
         parse([*argv(**listening, **advertised), "--insecure"], {})
+
+
+def test_node_in_peers_ignores_join_addresses() -> None:
+    config = parse(argv(join="127.0.0.1:7001"), {})
+    assert (config.position, len(config.peers), bool(config.join)) == (1, 3, False)
+
+
+def test_node_outside_peers_ignores_both_peer_lists() -> None:
+    flags = {"raft_addr": "127.0.0.1:7003", "http_addr": "127.0.0.1:8003", "join": "127.0.0.1:7001"}
+    assert parse(argv(**flags), {}) == parse(argv(**flags, peers=None, peer_http_addrs=None), {})
+
+
+def test_bare_join_takes_position_from_peers() -> None:
+    config = parse([*argv(), "--join"], {})
+    assert (config.position, config.join) == (1, True)

@@ -1,0 +1,22 @@
+"""Tests of the combinations of `--peers` and `--join`."""
+
+from __future__ import annotations
+
+import pytest
+
+from message_queue.config import parse
+
+
+@pytest.mark.parametrize(
+    ("peers", "join", "position", "joins"),
+    [
+        ("a:1,b:1", "a:1,b:1", 1, False),
+        ("a:1,c:1", "a:1,c:1", -1, True),
+        ("a:1,b:1", "a:1", 1, True),  # The node lists itself only in `--peers`.
+    ],
+)
+def test_both_flags(peers: str, join: str, position: int, joins: bool) -> None:
+    flags = ["--id=b", "--addr=127.0.0.1:1", "--advertise_addr=b:1"]
+    config = parse([*flags, f"--peers={peers}", f"--join={join}"], {})
+    assert (config.position, bool(config.join)) == (position, joins)
+    assert bool(config.peers) == (position >= 0)
