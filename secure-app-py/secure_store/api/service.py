@@ -366,6 +366,9 @@ class Health(Protocol):
     """The node's reports about itself."""
 
     def not_ready_reason(self) -> str | None:
+        """Return the reason why the node should receive no clients, or None."""
+
+    def not_serving_reason(self) -> str | None:
         """Return the reason why the node cannot serve requests, or None."""
 
     def explain_missing_primary(self) -> str:

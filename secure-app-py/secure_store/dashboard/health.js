@@ -57,7 +57,7 @@ function assessReplica(local, peer, isReady) {
   if (local.link === "down") {
     return {
       level: "unavailable",
-      reason: `This replica cannot reach the primary ${primary}. Writes here get 421, and reads ${isReady ? "may be stale" : "get 503"}.`,
+      reason: `This replica cannot reach the primary ${primary}. Writes here get 421, and reads ${isReady ? "may be stale" : "may be stale or get 503"}.`,
       action: local.witness?.failover_ready
         ? `Wait. This node takes over within seconds, unless ${primary} still reaches the witness.`
         : html`Start ${primary}, or repair the connection to it. If it is lost, make sure that it is stopped, and run ${promoteCommand(local)}.`,

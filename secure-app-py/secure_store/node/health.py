@@ -97,7 +97,13 @@ class Health:
         self._quota_monitor.tick(self._engine.view.tokens, now_ms)
 
     def not_ready_reason(self) -> str | None:
-        """Return the reason why the node cannot serve requests, or None if it is ready."""
+        """Return the reason why the node should receive no clients, or None if it is ready."""
+        return self.not_serving_reason() or status.rejoin_reason(
+            self._engine.state, self._config, monotonic_ms()
+        )
+
+    def not_serving_reason(self) -> str | None:
+        """Return the reason why the node cannot serve requests, or None if it can."""
         # The primary polls for these two reasons before it reconnects.
         if self._writes.is_full_replica():
             return DISK_FULL
@@ -158,7 +164,8 @@ class Health:
             return (engine.links.is_restart_in_progress() and witness.is_connected) or (
                 witness.is_restart_in_progress() and engine.state.session is not None
             )
-        return (
+        # The wait for the primary is limited, and a warning follows if the primary stays away.
+        return problem.startswith(status.AWAITING_PRIMARY) or (
             problem in ("apart", *status.RESTART_EFFECTS) and engine.links.is_restart_in_progress()
         )
 

@@ -16,8 +16,10 @@ MISSING_REPLICA_FLAG = (
     "This node is a primary without a replica, although it was started with --primary. Restart it "
     "with --replica instead, and start the other node with --primary and an empty data directory."
 )
+AWAITING_PRIMARY = "waiting for the primary to connect and bring this replica up to date"
+AWAITING_IN_STEP = "catching up with the primary, for as long as this replica is not in step"
 # The texts that an ordinary restart causes in `/readyz`.
-RESTART_EFFECTS = (NOT_IN_STEP, Availability.CATCHING_UP.value)
+RESTART_EFFECTS = (NOT_IN_STEP, Availability.CATCHING_UP.value, AWAITING_IN_STEP)
 
 
 def availability(state: PairState, now_ms: int) -> Availability:
@@ -64,6 +66,26 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
         case Role.UNJOINED if not state.can_bootstrap:
             return Availability.WAITING.value
     return None
+
+
+def rejoin_reason(state: PairState, config: Config, now_ms: int) -> str | None:
+    """Return why a replica that serves reads should not receive a load balancer's clients yet.
+
+    The replica may lack writes that the primary has acknowledged alone, and the primary would not
+    hand over to it.
+
+    A node that listens on a loopback address does not wait for its primary to connect, so a local
+    script can start the replica first and wait for it. A refused connection to the primary would
+    not justify that on a network, because an outdated DNS record can lead to another machine.
+    """
+    if state.desired.role is not Role.REPLICA or state.has_caught_up:
+        return None
+    if state.session is not None:
+        return AWAITING_IN_STEP
+    if config.addr.is_loopback or now_ms >= state.rejoin_deadline_ms:
+        return None
+    remaining_s = (state.rejoin_deadline_ms - now_ms + 999) // 1000
+    return f"{AWAITING_PRIMARY}, for at most {remaining_s} s more"
 
 
 def readiness_warnings(

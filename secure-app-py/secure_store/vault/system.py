@@ -21,13 +21,13 @@ _encode = msgspec.json.Encoder().encode
 
 
 def health(request: RequestContext) -> Response:
-    """Return 200 on the primary, 429 on the replica, and 503 ("sealed") if the node is not ready.
+    """Return 200 on the primary, 429 on the replica, and 503 ("sealed") if the node cannot serve.
 
     The query parameters `standbyok`, `activecode`, `standbycode` and `sealedcode` select other
     status codes.
     """
     query = request.query()
-    is_sealed = request.service.health.not_ready_reason() is not None
+    is_sealed = request.service.health.not_serving_reason() is not None
     is_standby = not request.service.routing.accepts_writes()
     parameter, code = "activecode", 200
     if is_sealed:
@@ -64,8 +64,8 @@ def initialized(request: RequestContext) -> Response:
 
 
 def seal_status(request: RequestContext) -> Response:
-    """Report a node that is not ready as sealed."""
-    is_sealed = request.service.health.not_ready_reason() is not None
+    """Report a node that cannot serve requests as sealed."""
+    is_sealed = request.service.health.not_serving_reason() is not None
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
              "recovery_seal": False, "storage_type": "replicated"}  # fmt: skip

@@ -159,6 +159,7 @@ OPERATIONS = {
     ),
     "readyz": (
         "Responds with 200 if the node can serve requests, and otherwise with 503 and a `reason`. "
+        "A replica that has started must also catch up first, or wait a minute for its primary. "
         "Needs no token, and is not audited."
     ),
     "metrics": (

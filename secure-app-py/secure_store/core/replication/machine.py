@@ -77,6 +77,7 @@ from secure_store.core.replication.pair import (
     BATCH_RECORDS,
     HEARTBEAT_INTERVAL_MS,
     LINK_TIMEOUT_MS,
+    REJOIN_WAIT_MS,
     REPLICA_WAIT_MS,
     FailoverState,
     Greeting,
@@ -134,6 +135,7 @@ def start(
         visible_seq=visible_seq,
         log_id=log_id,
         recent_from=last.seq + 1,
+        rejoin_deadline_ms=now_ms + REJOIN_WAIT_MS,
         # The previous run may have granted a lease a moment ago.
         failover=FailoverState(
             has_witness, promised_until_ms=now_ms + LEASE_MS, claim_after_ms=now_ms + LEASE_MS
@@ -301,6 +303,10 @@ def _on_link_down(state: PairState, effects: Effects, link: int, now_ms: int) ->
 
 def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
     session = state.session
+    # A handshake alone does not extend the wait, because a conflicting primary repeats it.
+    is_receiving = session is not None and (session.primary_durable_seq or session.staging)
+    if state.desired.role is not Role.REPLICA or (is_receiving and not state.has_caught_up):
+        state.rejoin_deadline_ms = now_ms + REJOIN_WAIT_MS
     if session is not None:
         # During the greeting, the peer sends nothing until its state is durable.
         if now_ms - session.received_ms >= LINK_TIMEOUT_MS + state.disk.commit_grace_ms:
@@ -399,6 +405,7 @@ def _on_message_as_replica(
         case PrimaryDurable(seq):
             replica.on_primary_durable(state, effects, seq, now_ms)
         case InStep():
+            state.has_caught_up = True
             save_state(state, effects, confirmed_in_step=True)
         case LeaseRequest():
             lease.on_lease_request(state, effects, message, now_ms)

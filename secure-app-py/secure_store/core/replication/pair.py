@@ -54,6 +54,9 @@ MAX_REPLICA_WAIT_MS = 2_500  # The limit on all extensions of that wait, if this
 HEARTBEAT_INTERVAL_MS = 250
 LINK_TIMEOUT_MS = 1_500  # A link is closed after this long without a message.
 HANDOVER_TIMEOUT_MS = 2_000  # How long a promotion waits for the old primary to hand over.
+# How long a replica that has not caught up stays unready without its primary. Only the primary
+# dials, so this must outlast a cached DNS record, which Kubernetes keeps for 30 s by default.
+REJOIN_WAIT_MS = 60_000
 WINDOW_RECORDS = 4_096  # Maximum number of records that are sent but not acknowledged.
 WINDOW_BYTES = 16 << 20
 BATCH_RECORDS = 256
@@ -308,6 +311,16 @@ class PairState:
     # The ID of this node's audit log. It distinguishes two directories that have had the same node
     # name, and unlike the directory's ID, it stays the same through a repair.
     log_id: str = ""
+
+    # The readiness of a replica. No decision of the protocol depends on these fields.
+
+    # Whether `InStep` has arrived in this run. A demotion clears it, and so does a `Hello` which
+    # shows that the primary has continued alone. Unlike `DurableState.confirmed_in_step`, it does
+    # not survive a restart, during which the primary may have continued alone.
+    has_caught_up: bool = False
+    # When a replica that has not caught up stops waiting for its primary. It is `REJOIN_WAIT_MS`
+    # after the start, or after the last tick at which the node was no replica or was copying.
+    rejoin_deadline_ms: int = 0
 
     # On the primary
 
@@ -564,7 +577,7 @@ def demote(state: PairState, effects: Effects, epoch: int) -> None:
         witness_revision=0,
     )
     state.restart_seq = 0
-    state.handing_over = False
+    state.handing_over = state.has_caught_up = False
     state.confirmed = True
     state.conflict_reason = ""
     reject_held(state, effects, "Not the primary", not_primary=True)

@@ -90,6 +90,9 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     In `available` mode, the primary continues alone. In `strict` mode, it reports the outcome of
     overdue writes as unknown.
     """
+    # An overdue write may have postponed this at the last `Ack`. If that write has produced no
+    # record, no other event would let the replica become ready.
+    update_in_step(state, effects, now_ms)
     drain_held(state, effects, now_ms)
     send_records(state, effects, now_ms)
     if not (state.pending and state.in_step):

@@ -124,6 +124,7 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
         save_state(state, effects, **changes)
     state.session = Session(link, False, now_ms, now_ms)
     state.session.catch_up_seq = 0 if still_in_step else hello.last.seq
+    state.has_caught_up &= still_in_step
     state.last_contact_ms = state.failover.followed_ms = now_ms
     state.failover.handed_over = False
     if state.in_flight:
