@@ -36,7 +36,7 @@ from secure_store.vendor.nodekit.config.settings import (
     yes_or_no,
 )
 from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
-from secure_store.vendor.nodekit.system import remedies
+from secure_store.vendor.nodekit.system import files, remedies
 
 ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
 MAX_NAME_BYTES = 64
@@ -340,6 +340,18 @@ def cert_command(cert: Path, key: Path, address: Address) -> str:
     """Return the command that creates a certificate and its key for an address."""
     host = () if address.is_wildcard else ("--host", address.host)
     return remedies.command("cert", "--cert", cert, "--key", key, *host)
+
+
+def suggest_private_mode(secret: Path) -> str:
+    """Return the remedy for a secret file that others can read.
+
+    Kubernetes mounts a Secret read-only, with links into the directory `..data`. A file that is
+    mounted with `subPath` has no such link, so only the pod's environment identifies it.
+    """
+    is_mounted = "KUBERNETES_SERVICE_HOST" in os.environ and not os.access(secret, os.W_OK)
+    if is_mounted or secret.with_name("..data").is_symlink():
+        return "set defaultMode: 0440 on its volume, and fsGroup in the pod's securityContext"
+    return files.suggest_chmod(secret)
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:

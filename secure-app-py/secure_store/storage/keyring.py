@@ -39,7 +39,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from secure_store.config import ConfigError
+from secure_store.config import ConfigError, suggest_private_mode
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.formats.encoding import read_stripped
@@ -49,7 +49,6 @@ from secure_store.vendor.nodekit.system.files import (
     ignores_modes,
     is_private,
     replace,
-    suggest_chmod,
     sync_directory,
     unlink,
     write_durably,
@@ -296,8 +295,8 @@ def read_master_key(path: Path) -> bytes:
         text, private = "", True
     if not private:
         raise ConfigError(
-            f"master key {path} is readable by others: {suggest_chmod(path)} (mode 640 is allowed "
-            "if root owns it)"
+            f"master key {path} is readable by others: {suggest_private_mode(path)} (mode 640 is "
+            "allowed if root owns it)"
         )
     try:
         key = base64.b64decode(text, validate=True)

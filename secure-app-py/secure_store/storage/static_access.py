@@ -8,13 +8,13 @@ from typing import TypeVar
 
 import msgspec
 
-from secure_store.config import Config, ConfigError
+from secure_store.config import Config, ConfigError, suggest_private_mode
 from secure_store.core.access.policy import PolicyError, Rule, check_role_name, check_rules
 from secure_store.core.access.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.formats.digests import digest_entries
-from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod
+from secure_store.vendor.nodekit.system.files import is_private
 
 log = logging.getLogger(__name__)
 
@@ -169,8 +169,8 @@ def _check_private(path: Path) -> None:
     except OSError as e:  # The file was removed after it had been read.
         raise ConfigError(f"--tokens_file: cannot read {path}: {e.strerror}") from None
     raise ConfigError(
-        f"--tokens_file: {path} contains tokens and is readable by others: {suggest_chmod(path)}, "
-        'or replace each "token" with its "sha256"'
+        f"--tokens_file: {path} contains tokens and is readable by others: "
+        f'{suggest_private_mode(path)}, or replace each "token" with its "sha256"'
     )
 
 

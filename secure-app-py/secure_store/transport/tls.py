@@ -36,7 +36,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
-from secure_store.config import Address, ConfigError, cert_command
+from secure_store.config import Address, ConfigError, cert_command, suggest_private_mode
 from secure_store.vendor.nodekit.config.addresses import is_ip_address
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
@@ -45,7 +45,7 @@ from secure_store.vendor.nodekit.config.tls import (
 )
 from secure_store.vendor.nodekit.deployment.certificates import VALID_DAYS as VALID_DAYS
 from secure_store.vendor.nodekit.deployment.certificates import create_self_signed
-from secure_store.vendor.nodekit.system.files import FileLock, is_private, suggest_chmod
+from secure_store.vendor.nodekit.system.files import FileLock, is_private
 
 log = logging.getLogger(__name__)
 
@@ -430,7 +430,7 @@ def key_problems(cert: Path, key: Path) -> list[str]:
     """Return warnings about a private key file."""
     if problem := _load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cert, key):
         return [f"{cert} and {key}: {problem}"]
-    return [] if is_private(key) else [f"{key} is readable by others: {suggest_chmod(key)}"]
+    return [] if is_private(key) else [f"{key} is readable by others: {suggest_private_mode(key)}"]
 
 
 def _now() -> datetime.datetime:
