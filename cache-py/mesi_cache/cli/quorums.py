@@ -10,7 +10,7 @@ from typing import Any
 from mesi_cache.vendor.nodekit.client import admin_client
 from mesi_cache.vendor.nodekit.client.arguments import Tls
 from mesi_cache.vendor.nodekit.client.credentials import Token
-from mesi_cache.vendor.nodekit.lifecycle.safe_to_stop import Quorum
+from mesi_cache.vendor.nodekit.lifecycle.safe_to_stop import NOT_LISTED, Quorum
 
 QUERY_TIMEOUT_S = 2.0
 
@@ -37,9 +37,10 @@ async def fetch_nodes(urls: Sequence[str], token: Token | None, tls: Tls | None)
         return list(await asyncio.gather(*map(describe, members)))
     listed = await asyncio.gather(*(describe({"id": None, "url": url}) for url in urls))
     rows = {row["id"]: row for row in listed}
+    error = "; ".join([NOT_LISTED, *(row["error"] for row in listed if "error" in row)])
     return [
         rows.get(member["id"])
-        or {"id": member["id"] or member["url"], "url": member["url"], "error": "not reached"}
+        or {"id": member["id"] or member["url"], "url": member["url"], "error": error}
         for member in members
     ]
 

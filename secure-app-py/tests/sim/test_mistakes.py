@@ -480,3 +480,13 @@ async def test_primary_without_witness_is_not_safe_to_stop(pair: SimulatedPair, 
     pair.a.flags["replication"] = mode
     await pair.start()
     assert await list_safe_to_stop(pair) == ([pair.b] if mode == "available" else [])
+
+
+@simulated()
+async def test_safe_to_stop_names_the_node_that_it_cannot_reach(pair: SimulatedPair) -> None:
+    pair.b.kill()
+    async with pair.client() as client:
+        members = await fetch_members(client, pair.urls[:1])
+    reason = find_obstacles("a", members, find_quorums)[-1]
+    assert reason.startswith(f"could not reach b at {pair.url(pair.b)}: ")
+    assert "refused" in reason

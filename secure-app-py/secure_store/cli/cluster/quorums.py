@@ -7,7 +7,7 @@ from typing import Any
 
 from secure_store.client import Refused, SecureClient, SecureError
 from secure_store.vendor.nodekit.client import admin_client
-from secure_store.vendor.nodekit.lifecycle.safe_to_stop import Quorum
+from secure_store.vendor.nodekit.lifecycle.safe_to_stop import NOT_LISTED, Quorum
 
 WITNESS = "witness"
 TIMEOUT_S = 2.0
@@ -17,12 +17,14 @@ async def fetch_members(client: SecureClient, urls: Sequence[str]) -> list[dict[
     """Return a row for each node and for the witness, with the status of those that are ready.
 
     The field `report` has the status of each node that has responded, even if it is not ready.
+    The row of any other node has the reason in `error`.
 
     Raises:
         SecureError: No node has responded, or one has rejected the token.
     """
     rows: dict[str, dict[str, Any]] = {}
-    pending, errors = list(urls), []
+    errors: dict[str, Exception] = {}
+    pending = list(urls)
     for url in pending:
         try:
             status = await client.ask(url, "GET", "/status", timeout=TIMEOUT_S)
@@ -39,9 +41,15 @@ async def fetch_members(client: SecureClient, urls: Sequence[str]) -> list[dict[
         except (SecureError, admin_client.UnavailableError) as e:
             if isinstance(e, Refused) and e.status in (401, 403):
                 raise
-            errors.append(e)
+            if not any(row["url"] == url and "report" in row for row in rows.values()):
+                errors[url] = e
     if not rows:
-        raise errors[0]
+        raise errors[urls[0]]
+    for row in rows.values():
+        if not row.keys() & {"report", "status"}:
+            row["error"] = str(
+                errors.get(row["url"]) or "; ".join([NOT_LISTED, *map(str, errors.values())])
+            )
     return list(rows.values())
 
 
