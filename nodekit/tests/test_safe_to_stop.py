@@ -7,7 +7,7 @@ from typing import Any
 
 from nodekit.lifecycle.safe_to_stop import Quorum, find_obstacles
 
-NODES = [
+NODES: list[dict[str, Any]] = [
     {"id": "a", "url": "http://a:1", "status": {}},
     {"id": "b", "url": "http://b:1", "status": {}},
     {"id": "c", "url": "http://c:1", "error": "http://c:1: connection refused"},
