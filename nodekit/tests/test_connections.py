@@ -359,12 +359,31 @@ async def test_missing_peers_are_reported_with_reason(
             lambda: all(each.cause is not Cause.NOT_DIALED for each in one.links.missing.values())
         )
         assert one.links.missing["two"] == LinkFailure(Cause.NOT_RUNNING, "connection refused")
-        assert (
-            one.links.missing["three"].text
-            == "expected node 'three' at this address, but found 'two': check --peers"
+        assert one.links.missing["three"].text == (
+            "expected node 'three' at this address, but found 'two': localhost may still resolve "
+            "to an old IP address. If this persists, check --peers"
         )
         assert "TLS handshake failed" in one.links.missing["four"].text
         assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 3
+
+
+@pytest.mark.parametrize(
+    ("host", "hint"),
+    [
+        ("localhost", "localhost may still resolve to an old IP address. If this persists, "),
+        ("127.0.0.1", ""),
+    ],
+)
+async def test_node_reports_that_it_has_reached_itself(
+    host: str, hint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 60.0)
+    async with Peer("one").serving() as one:
+        one.links.connect({"two": one.url.replace("localhost", host)})
+        await wait_until(lambda: one.rejections)
+        reason = f"this node has reached itself at this address: {hint}check --peers"
+        assert one.rejections[0] == ("two", reason)
+        assert not one.up
 
 
 async def test_address_of_another_node_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
