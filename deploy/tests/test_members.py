@@ -121,6 +121,27 @@ async def test_one_flag_list_founds_grows_and_restarts(package, tmp_path, import
         await wait_for_cluster()
 
 
+async def test_empty_cache_node_names_the_command_that_lets_it_join(tmp_path, import_path):
+    async def start_until_ready(command, port):
+        node = operator.start(command)
+        url = f"https://{operator.address(port)}/readyz"
+        await node.wait_url(url, tls=unverified_tls_context(), timeout_s=120)
+        return node
+
+    serve = "mesi-cache serve --id=added --addr=127.0.0.1:8001 --join=127.0.0.1:8000"
+    with Operator("mesi_cache", tmp_path, import_path) as operator:
+        await start_until_ready("mesi-cache serve --id=founder --addr=127.0.0.1:8000", 8000)
+        added = await start_until_ready(serve, 8001)
+        await operator.run("mesi-cache members add added")
+        await added.terminate()
+
+        added = operator.start(f"{serve} --data_dir=empty")
+        await added.wait_log("A member has that address")
+        arguments = re.search(r"run `.*? (members remove .*?)`", added.output())[1]
+        await operator.run(f"mesi-cache {arguments}")
+        await operator.run("mesi-cache members add added")
+
+
 async def test_store_lists_its_nodes_and_its_witness(tmp_path, import_path):
     async def has_roles():
         rows = await operator.run("secure-store members list --json")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +58,8 @@ class CacheMembers(Adapter):
         ),
     )
 
+    _lost_addrs: Collection[str] = ()  # Of the members that this command has declared lost.
+
     async def read_membership(self) -> Membership:
         """Return the members, including those that are handing over their keys."""
         responder = (await self.get("/status"))["id"]
@@ -74,6 +76,11 @@ class CacheMembers(Adapter):
         members = [
             _describe(url, rows[url], states.get(url, MemberState.MEMBER)) for url in sorted(rows)
         ]
+        # An empty node at a lost member's address can join between two polls. Omit that node, or
+        # `members remove` would wait for it to leave.
+        members = [
+            each for each in members if not (each.connected and each.addr in self._lost_addrs)
+        ]
         return Membership(members, min(rows).partition(":")[0], _describe_activity(body))
 
     async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
@@ -86,6 +93,7 @@ class CacheMembers(Adapter):
             raw_headers=_encode_secret(secret) if secret else b"",
             wait_s=REMOVAL_WAIT_S,
         )
+        self._lost_addrs = [member.addr for member in batch if is_lost]
         return batch
 
     def is_transient(self, error: RejectedError) -> bool:

@@ -63,6 +63,7 @@ from mesi_cache.vendor.nodekit.peers.handshake import (
     classify,
 )
 from mesi_cache.vendor.nodekit.peers.resolver import new_session
+from mesi_cache.vendor.nodekit.system import remedies
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +75,7 @@ MAX_QUOTED_CHARS = 1_000  # Of a rejection, which can include a remedy.
 POLL_INTERVAL_S = 0.05
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
+_ADDRESS_IN_USE = "A member has that address"
 _REQUEST_ERRORS = (OSError, aiohttp.ClientError, msgspec.MsgspecError, OutdatedPeerError)
 
 
@@ -501,7 +503,7 @@ class MembershipChanges:
             if names:
                 detail = "Remove that member first, with lost=true if its data is gone"
                 return HTTP_CONFLICT, {
-                    "error": "A member has that address",
+                    "error": _ADDRESS_IN_USE,
                     "detail": detail,
                     "addr": url,
                 }
@@ -628,9 +630,10 @@ class MembershipChanges:
                         body = {"addr": self._config.url}
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
                             text = await response.text(errors="replace")
-                            failure = LinkFailure(
-                                Cause.MISCONFIGURED, f"{response.status} {text[:MAX_QUOTED_CHARS]}"
-                            )
+                            reason = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
+                            if _ADDRESS_IN_USE in text:
+                                reason += self._describe_replacement(url)
+                            failure = LinkFailure(Cause.MISCONFIGURED, reason)
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
                     except _REQUEST_ERRORS as e:
@@ -640,6 +643,18 @@ class MembershipChanges:
                         failures[url] = failure
                         log.warning("cannot join through %s yet: %s", url, failure.text)
             await asyncio.sleep(JOIN_RETRY_S)
+
+    def _describe_replacement(self, member_url: str) -> str:
+        """Return sentences about how to remove the lost member whose address this node has."""
+        config = self._config
+        trust = ("--ca", config.tls.ca or config.tls.cert) if config.tls else ()
+        command = remedies.command(
+            "members", "remove", config.url, "--lost", "--url", member_url, *trust
+        )
+        return (
+            f". If that member's data is gone, run {command}, with an admin token and the cluster "
+            "secret if the nodes require them. This node then joins without a restart"
+        )
 
     def _session(self) -> aiohttp.ClientSession:
         secret = self._config.cluster_secret
