@@ -33,6 +33,7 @@ from message_queue.core.operations import (
     Response,
     ShowQueue,
 )
+from message_queue.core.placement.proof import required_partitions
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.node import QueueNode
@@ -60,6 +61,7 @@ class NodeService:
 
     def __init__(self, node: QueueNode) -> None:
         self._node = node
+        self._has_caught_up = False  # Whether all replicas have been current once since the start.
         self.begin = node.router.begin
         self.execute = node.router.execute
         self.consume = node.router.consume
@@ -335,12 +337,32 @@ class NodeService:
             now_s - since > LEADERLESS_GRACE_S for since in self._node.leaderless_since.values()
         )
         if not leaderless:
-            return None if self._node.lifecycle.state is State.SERVING else "starting"
+            is_serving = self._node.lifecycle.state is State.SERVING
+            return self._describe_first_catch_up() if is_serving else "starting"
         prefix = "; a new cluster waits for" if self._is_new_cluster() else "; no link to"
         return (
             f"{leaderless} of {PARTITIONS} partitions have no owner{self._describe_absent(prefix)}"
             f"{self._describe_lost_data()}"
         )
+
+    def _describe_first_catch_up(self) -> str | None:
+        """Return how much of what it missed before its start this node still lacks, or None.
+
+        A rollout stops the next node once this one is ready, and a partition then stalls until this
+        replica is current. Later catch-ups do not count, because they can affect all nodes at once.
+        A node with an impaired disk may never catch up, but must let consumers free its space.
+        """
+        node, core = self._node, self._node.replicator
+        if self._has_caught_up or node.disk.problem:
+            return None
+        behind = sum(
+            core.leader(partition) is None
+            or core.state(partition).sealed < core.epoch(partition)
+            or core.replicas[partition].catch_up is not None
+            for partition in required_partitions(core.ring, node.position)
+        )
+        self._has_caught_up = not behind
+        return f"catching up with the other nodes. Partitions left: {behind}" if behind else None
 
     def _describe_lost_data(self) -> str:
         """Return sentences about the running members that have lost their data, or ""."""
