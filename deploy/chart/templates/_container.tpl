@@ -1,0 +1,74 @@
+{{/*
+Return a container's arguments. Arguments: the root context and a workload.
+
+The arguments do not depend on `replicas`, so adding pods restarts none. A pod that is listed in
+--peers founds the cluster, and any other pod uses --join.
+*/}}
+{{- define "chart.args" -}}
+{{- $root := first . }}
+{{- $workload := last . }}
+{{- $memory := include "chart.bytes" $workload.resources.limits.memory }}
+{{- $founders := list }}
+{{- range until (ternary 2 3 (eq $workload.service "store")) }}
+  {{- $domain := include "chart.domain" (list $root $workload.service) }}
+  {{- $founders = append $founders (printf "%s-%s-%d.%s:8000" $root.Release.Name $workload.service . $domain) }}
+{{- end }}
+- {{ ternary "witness" "serve" (eq $workload.component "witness") }}
+- --addr=0.0.0.0:8000
+- --peers={{ join "," $founders }}
+- --data_dir=/data/{{ $workload.dataDirectory | default "node" }}
+- --tls_cert=/tls/tls.crt
+- --tls_key=/tls/tls.key
+- --tls_ca=/tls/ca.crt
+{{- if ne $workload.component "witness" }}
+- --id=$(POD_NAME)
+- --advertise_addr=$(POD_NAME).{{ $workload.domain }}:8000
+{{- /* Clients of the Service are then never directed to a pod, whose IP address can be reused. */}}
+- --behind_nat
+- --tokens_file=/credentials/tokens.json
+{{- end }}
+{{- if eq $workload.component "store" }}
+- --master_key_file=/credentials/master.key
+- --witness=https://{{ $root.Release.Name }}-witness-0.{{ include "chart.domain" (list $root "witness") }}:8000
+{{- else if ne $workload.component "witness" }}
+- --join={{ join "," $founders }}
+- --cluster_secret_file=/credentials/cluster.secret
+{{- end }}
+{{- if eq $workload.component "queue" }}
+{{- /* Messages can take 4.5 times this value. The rest is for requests and for Python itself. */}}
+- --memory_bytes={{ div $memory 8 }}
+{{- else if eq $workload.component "cache" }}
+- --capacity_bytes={{ div $memory 8 }}
+{{- /*
+While a peer is down, a node stores up to 1.5 times this value. Each byte can take five bytes of
+disk, and four bytes of memory in the index if the values are tiny.
+*/}}
+- --store_bytes={{ min (div (include "chart.bytes" $workload.storage) 8) (div $memory 10) }}
+{{- end }}
+{{- range $workload.extraArgs }}
+- {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/*
+Return the script that runs before a node receives SIGTERM. Arguments: the root context and a workload.
+
+The first pause lets every machine remove the pod from the Service. The script then waits while the
+cluster needs this node, because Kubernetes continues a rollout even if another pod is down. The
+wait ends if the node does not respond, or if an uninstall has deleted the headless Service.
+
+The witness has no such script. If a rollout stops it together with a store node, the witness
+therefore goes first, and the node waits for its return.
+*/}}
+{{- define "chart.preStop" -}}
+{{- $workload := last . -}}
+sleep 5
+deadline=$(($(date +%s) + {{ int (first .).Values.safeToStopTimeoutSeconds }}))
+while [ "$(date +%s)" -lt $deadline ] && getent hosts {{ $workload.domain }} >/dev/null; do
+  report=$({{ $workload.command }} status --safe_to_stop "$POD_NAME" --token_file /credentials/monitor.token 2>&1)
+  code=$?
+  echo "$report" >/proc/1/fd/1
+  [ $code = 1 ] || break
+  sleep 2
+done
+{{- end }}

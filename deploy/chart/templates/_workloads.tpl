@@ -1,0 +1,64 @@
+{{/*
+Return the enabled StatefulSets as a YAML list. The other templates loop over this list.
+
+Each item has the service's values, and these fields:
+  component          "lock", "queue", "cache", "store" or "witness".
+  service            The same, except that the witness belongs to "store".
+  name               The name of the StatefulSet, and of the Service for clients.
+  command            The service's command, which is also the name of its image.
+  domain             The DNS name of the headless Service. Each pod has a name below it.
+  tlsSecret          The name of the Secret with the certificate.
+  credentialsSecret  The name of the Secret with the tokens. The witness has none.
+*/}}
+{{- define "chart.workloads" -}}
+{{- $commands := dict "lock" "lock-manager" "queue" "message-queue" "cache" "mesi-cache" "store" "secure-store" }}
+{{- $workloads := list }}
+{{- range $component := list "lock" "queue" "cache" "store" "witness" }}
+  {{- $service := ternary "store" $component (eq $component "witness") }}
+  {{- $values := get $.Values $service }}
+  {{- if $values.enabled }}
+    {{- $name := printf "%s-%s" $.Release.Name $component }}
+    {{- $workload := deepCopy (ternary $values.witness $values (eq $component "witness")) }}
+    {{- if eq $component "witness" }}
+      {{- $_ := merge $workload (dict "replicas" 1 "dataDirectory" $values.dataDirectory) }}
+    {{- else }}
+      {{- $_ := merge $workload (dict
+        "replicas" ($values.replicas | default 2)
+        "credentialsSecret" ($values.existingCredentialsSecret | default (printf "%s-credentials" $name))) }}
+    {{- end }}
+    {{- $_ := merge $workload (dict
+      "component" $component
+      "service" $service
+      "name" $name
+      "command" (get $commands $service)
+      "domain" (include "chart.domain" (list $ $component))
+      "tlsSecret" ($workload.existingTlsSecret | default (printf "%s-tls" $name))) }}
+    {{- $workloads = append $workloads $workload }}
+  {{- end }}
+{{- end }}
+{{- toYaml $workloads }}
+{{- end }}
+
+{{/* Return the DNS name of a headless Service. Arguments: the root context and a component. */}}
+{{- define "chart.domain" -}}
+{{- $root := first . }}
+{{- printf "%s-%s-pods.%s.svc.%s" $root.Release.Name (last .) $root.Release.Namespace $root.Values.clusterDomain }}
+{{- end }}
+
+{{/* Return the labels that select a service's pods, including the store's witness. Arguments: the root context and a workload. */}}
+{{- define "chart.serviceLabels" -}}
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/name: {{ (last .).command }}
+{{- end }}
+
+{{/* Return the labels that select one StatefulSet's pods. Arguments: the root context and a workload. */}}
+{{- define "chart.labels" -}}
+{{ include "chart.serviceLabels" . }}
+app.kubernetes.io/component: {{ (last .).component }}
+{{- end }}
+
+{{/* Convert a size such as 2Gi to bytes. */}}
+{{- define "chart.bytes" -}}
+{{- $factors := dict "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- mul (regexFind "[0-9]+" .) (get $factors (trunc -2 .)) }}
+{{- end }}

@@ -1,0 +1,35 @@
+{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- $labels := include "chart.labels" (list $ $workload) }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .name }}-pods
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- $labels | nindent 4 }}
+    distributed-systems/headless: "true"
+spec:
+  clusterIP: None
+  # A node must find its peers before any of them can be ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- $labels | nindent 4 }}
+  ports:
+    - {name: https, port: 8000, targetPort: https}
+{{- if ne .component "witness" }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- $labels | nindent 4 }}
+spec:
+  selector:
+    {{- $labels | nindent 4 }}
+  ports:
+    - {name: https, port: 8000, targetPort: https}
+{{- end }}
+{{- end }}

@@ -1,0 +1,156 @@
+{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- $arguments := list $ $workload }}
+{{- $prefix := .command | upper | replace "-" "_" }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "chart.labels" $arguments | nindent 4 }}
+  {{- with .shrinkTo }}
+  annotations:
+    distributed-systems/shrink-to: {{ quote . }}
+  {{- end }}
+spec:
+  replicas: {{ .replicas }}
+  serviceName: {{ .name }}-pods
+  # A node is ready only with its peers, so starting the pods one at a time would never finish.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "chart.labels" $arguments | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "chart.labels" $arguments | nindent 8 }}
+      {{- with $.Values.podAnnotations }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ add $.Values.safeToStopTimeoutSeconds 30 }}
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
+        # A node takes files for a copy if their ownership is set again at each start.
+        fsGroupChangePolicy: OnRootMismatch
+        {{- range $field, $id := $.Values.podSecurityContext }}
+        {{- if $id }}
+        {{ $field }}: {{ int64 $id }}
+        {{- end }}
+        {{- end }}
+      affinity:
+        podAntiAffinity:
+          {{- $selector := dict "matchLabels" (include "chart.serviceLabels" $arguments | fromYaml) | toJson }}
+          {{- if eq $.Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {{ $selector }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ . }}
+                labelSelector: {{ $selector }}
+            {{- end }}
+      {{- with $.Values.nodeSelector }}
+      nodeSelector:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with $.Values.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with $.Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ quote . }}
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: {{ .component }}
+          image: {{ $.Values.image.registry }}/{{ .command }}:{{ $.Values.image.tag }}
+          imagePullPolicy: {{ ternary "Never" "IfNotPresent" (eq $.Values.image.registry "localhost") }}
+          args:
+            {{- include "chart.args" $arguments | trim | nindent 12 }}
+          {{- if .credentialsSecret }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            # These variables let `kubectl exec` run the service's command without any options.
+            - name: {{ $prefix }}_URL
+              value: https://$(POD_NAME).{{ .domain }}:8000
+            - name: {{ $prefix }}_CA
+              value: /tls/ca.crt
+            - name: {{ $prefix }}_TOKEN
+              valueFrom:
+                secretKeyRef: {name: {{ quote .credentialsSecret }}, key: admin.token, optional: true}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    {{- include "chart.preStop" $arguments | nindent 20 }}
+          {{- end }}
+          ports:
+            - {name: https, containerPort: 8000}
+          # A node verifies all of its data when it starts, for which it gets 15 minutes.
+          startupProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 450
+          livenessProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+          resources:
+            {{- toYaml .resources | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- if .credentialsSecret }}
+            - {name: credentials, mountPath: /credentials, readOnly: true}
+            {{- end }}
+      # The store rejects a key file that every user can read. 288 is the mode 0440.
+      volumes:
+        - name: tmp
+          emptyDir: {}
+        - name: tls
+          secret: {secretName: {{ quote .tlsSecret }}, defaultMode: 288}
+        {{- with .credentialsSecret }}
+        - name: credentials
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
+        {{- end }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $.Values.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .storage }}}
+{{- end }}

@@ -1,0 +1,115 @@
+# deploy/kubernetes.md explains how to install and operate this chart.
+
+image:
+  # The registry and path to which you have pushed the images, such as registry.example.com/team.
+  # With "localhost", Kubernetes never pulls, so the images must be loaded on every machine.
+  registry: localhost
+  tag: local
+  # The names of Secrets with the registry's credentials.
+  pullSecrets: []
+
+# The class of the volumes. If it is empty, Kubernetes uses its default class.
+storageClass: ""
+# The DNS domain of the Kubernetes cluster. It is part of the nodes' addresses, so it cannot change.
+clusterDomain: cluster.local
+
+# With "required", two pods of one service never share a machine. Use that in production.
+antiAffinity: preferred
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+# Set these to null if your platform assigns the IDs, as OpenShift does.
+podSecurityContext:
+  runAsUser: 1000
+  runAsGroup: 1000
+  fsGroup: 1000
+
+# The longest time for which a terminating pod keeps running because it is not safe to stop.
+safeToStopTimeoutSeconds: 120
+# Reject `kubectl scale` and any other request that reduces a service's replicas. Installing this
+# policy needs permissions for the whole Kubernetes cluster.
+admissionPolicy: true
+# Make `helm template` print new Secrets. Never set this in Argo CD, which would replace the
+# existing Secrets at each sync. It has no effect on `helm install` and `helm upgrade`.
+renderSecrets: false
+
+# Both need the Prometheus Operator. Its selectors decide which labels they need.
+serviceMonitor:
+  enabled: false
+  labels: {}
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# The queue, the cache and the store have the same values as the lock manager, with the differences
+# that their comments describe.
+lock:
+  enabled: true
+  # From 3 to 5. Pods 0 to 2 found the cluster, and the others join it.
+  replicas: 3
+  # Confirm that the pods from this ordinal on are no longer members, so that `replicas` can be
+  # reduced to the same number. 0 confirms nothing.
+  shrinkTo: 0
+  # The size of each pod's volume. Sizes and memory limits are whole numbers of Mi, Gi or Ti.
+  storage: 2Gi
+  # The lock manager has no memory limit of its own, and needs more memory for more locks.
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  # More flags for `serve`, such as "--log_format=json". They override the chart's own flags.
+  extraArgs: []
+  # The names of your own Secrets, in place of the generated ones.
+  existingTlsSecret: ""
+  existingCredentialsSecret: ""
+
+queue:
+  enabled: true
+  # From 3 to 15.
+  replicas: 3
+  shrinkTo: 0
+  storage: 8Gi
+  # The memory limit must be at least 1Gi, and determines --memory_bytes.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  extraArgs: []
+  existingTlsSecret: ""
+  existingCredentialsSecret: ""
+
+cache:
+  enabled: true
+  # From 3 to 15.
+  replicas: 3
+  shrinkTo: 0
+  storage: 2Gi
+  # The memory limit must be at least 512Mi. With `storage`, it determines --capacity_bytes and
+  # --store_bytes.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 2Gi}
+  extraArgs: []
+  existingTlsSecret: ""
+  existingCredentialsSecret: ""
+
+# The store always has two nodes and a witness, so it has neither `replicas` nor `shrinkTo`.
+store:
+  enabled: true
+  # The volume also holds the audit log, which grows until you archive it.
+  storage: 8Gi
+  # The name of the data directory on the volumes of the nodes and the witness. Only a restore
+  # changes it.
+  dataDirectory: node
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  extraArgs: []
+  existingTlsSecret: ""
+  existingCredentialsSecret: ""
+  witness:
+    storage: 1Gi
+    resources:
+      requests: {cpu: 20m, memory: 64Mi}
+      limits: {memory: 256Mi}
+    extraArgs: []
+    # Set this if, and only if, the store has an `existingTlsSecret`.
+    existingTlsSecret: ""
