@@ -136,7 +136,8 @@ async def test_empty_cache_node_names_the_command_that_lets_it_join(tmp_path, im
         await added.terminate()
 
         added = operator.start(f"{serve} --data_dir=empty")
-        await added.wait_log("A member has that address")
+        # The rejection depends on whether the lost member was the coordinator, which is random.
+        await added.wait_log("This node then joins without a restart")
         arguments = re.search(r"run `.*? (members remove .*?)`", added.output())[1]
         await operator.run(f"mesi-cache {arguments}")
         await operator.run("mesi-cache members add added")

@@ -76,6 +76,7 @@ POLL_INTERVAL_S = 0.05
 LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
 _ADDRESS_IN_USE = "A member has that address"
+_SILENT_COORDINATOR = "The coordinator {} is not responding"
 _REQUEST_ERRORS = (OSError, aiohttp.ClientError, msgspec.MsgspecError, OutdatedPeerError)
 
 
@@ -456,7 +457,7 @@ class MembershipChanges:
         return 503, {
             "error": "Unavailable",
             "definite": False,
-            "reason": f"The coordinator {self._url_of(coordinator)} is not responding",
+            "reason": _SILENT_COORDINATOR.format(self._url_of(coordinator)),
         }
 
     async def _respond(self, request: MembershipRequest) -> MembershipResponse:
@@ -622,6 +623,8 @@ class MembershipChanges:
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
         failures: dict[str, LinkFailure] = {}  # The latest one at each URL.
+        # If the member that had this address was the coordinator, no member sends the 409.
+        signs_of_former_self = (_ADDRESS_IN_USE, _SILENT_COORDINATOR.format(self._config.url))
         while not self._cluster:
             async with self._session() as session:
                 for url in self._config.join:
@@ -631,7 +634,7 @@ class MembershipChanges:
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
                             text = await response.text(errors="replace")
                             reason = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
-                            if _ADDRESS_IN_USE in text:
+                            if any(sign in text for sign in signs_of_former_self):
                                 reason += self._describe_replacement(url)
                             failure = LinkFailure(Cause.MISCONFIGURED, reason)
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
