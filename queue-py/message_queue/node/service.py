@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from message_queue.api.responses import error_response
+from message_queue.clock import monotonic_ms
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.operations import (
@@ -45,6 +46,11 @@ log = logging.getLogger(__name__)
 
 LEADERLESS_GRACE_S = 1.5
 """How long a partition may lack a leader, as in a failover, before the node is not ready."""
+OWNER_LINK_WAIT_MS = 60_000
+"""How long after its start a node is not ready while it reaches an owner only through a peer.
+
+The node cannot catch up without that link. The time outlasts a cached DNS record.
+"""
 MAX_DEAD_LETTER_CHAIN = 16
 MAX_QUEUES_IN_METRICS = 100
 """A node exports per-queue metrics only for this many of its deepest queues and subscriptions.
@@ -62,6 +68,7 @@ class NodeService:
     def __init__(self, node: QueueNode) -> None:
         self._node = node
         self._has_caught_up = False  # Whether all replicas have been current once since the start.
+        self._link_deadline_ms = monotonic_ms() + OWNER_LINK_WAIT_MS
         self.begin = node.router.begin
         self.execute = node.router.execute
         self.consume = node.router.consume
@@ -356,13 +363,15 @@ class NodeService:
         if self._has_caught_up or node.disk.problem:
             return None
         behind = sum(
-            core.leader(partition) is None
-            or core.state(partition).sealed < core.epoch(partition)
+            monotonic_ms() < self._link_deadline_ms
+            if core.leader(partition) is None
+            else core.state(partition).sealed < core.epoch(partition)
             or core.replicas[partition].catch_up is not None
             for partition in required_partitions(core.ring, node.position)
         )
         self._has_caught_up = not behind
-        return f"catching up with the other nodes. Partitions left: {behind}" if behind else None
+        reason = f"catching up with the other nodes. Partitions left: {behind}"
+        return reason + self._describe_absent("; no link to") if behind else None
 
     def _describe_lost_data(self) -> str:
         """Return sentences about the running members that have lost their data, or ""."""

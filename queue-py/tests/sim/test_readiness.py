@@ -83,3 +83,18 @@ def test_node_with_full_disk_is_ready_without_catching_up(tmp_path: Path) -> Non
             await wait_for_readyz(cluster, machine, "'status': 'ready'")
 
     simulate(1, tmp_path, script)
+
+
+def test_cut_link_delays_readiness_only_for_a_minute(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        machine = await miss_a_write(cluster)
+        cluster.loop.net.blackhole_between(machine.name, cluster.roles("jobs")[0].name)
+        machine.start()
+        await asyncio.sleep(45)
+        status, body = await cluster.request(machine, "GET", "/readyz")
+        assert status == 503
+        assert "no link to" in body["reason"]
+        await asyncio.sleep(20)
+        assert (await cluster.request(machine, "GET", "/readyz"))[0] == 200
+
+    simulate(1, tmp_path, script)
