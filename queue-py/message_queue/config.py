@@ -53,9 +53,7 @@ class Config(NodeConfig):
         aliases=("dataDir",),
     )
     peers: tuple[Address, ...] = peers_setting("A stored ring overrides this list.")
-    join: tuple[Address, ...] = join_setting(
-        "A node that is in --peers but not in --join still joins."
-    )
+    join: tuple[Address, ...] = join_setting("If the two lists differ, every node joins.")
     found_with_majority: bool = setting(
         yes_or_no,
         "Bootstrap a new cluster after three seconds even if some of --peers are missing. This "
@@ -102,9 +100,9 @@ class Config(NodeConfig):
         if self.position >= 0:
             return
         own_addresses = {self.public_addr, self.addr}
-        # A node that lists itself only in `--peers` keeps both lists, and joins. Released command
+        # If the lists differ, a node that is in `--peers` keeps both, and joins. Released command
         # lines add a node that way, as in `--peers=A,B,C,D --join=A`.
-        if own_addresses.isdisjoint(self.peers) or not own_addresses.isdisjoint(self.join):
+        if own_addresses.isdisjoint(self.peers) or {*self.peers} == {*self.join}:
             peers, join = choose_peers_or_join(self.peers, self.join, own_addresses)
             vars(self).update(peers=peers, join=join)
         if not (self.peers or self.join):

@@ -13,6 +13,7 @@ from message_queue.config import parse
         ("a:1,b:1", "a:1,b:1", 1, False),
         ("a:1,c:1", "a:1,c:1", -1, True),
         ("a:1,b:1", "a:1", 1, True),  # The node lists itself only in `--peers`.
+        ("b:1", "a:1,b:1", 0, True),  # The node must not start a cluster of its own.
     ],
 )
 def test_both_flags(peers: str, join: str, position: int, joins: bool) -> None:
