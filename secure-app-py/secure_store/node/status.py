@@ -17,7 +17,7 @@ MISSING_REPLICA_FLAG = (
     "with --replica instead, and start the other node with --primary and an empty data directory."
 )
 AWAITING_PRIMARY = "waiting for the primary to connect and bring this replica up to date"
-AWAITING_IN_STEP = "catching up with the primary, for as long as this replica is not in step"
+AWAITING_IN_STEP = "catching up with the primary: this replica is not in step yet"
 # The texts that an ordinary restart causes in `/readyz`.
 RESTART_EFFECTS = (NOT_IN_STEP, Availability.CATCHING_UP.value, AWAITING_IN_STEP)
 

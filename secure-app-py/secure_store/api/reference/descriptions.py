@@ -159,7 +159,8 @@ OPERATIONS = {
     ),
     "readyz": (
         "Responds with 200 if the node can serve requests, and otherwise with 503 and a `reason`. "
-        "A replica that has started must also catch up first, or wait a minute for its primary. "
+        "A restarted replica must also have caught up, unless its primary has not connected for a "
+        "minute. "
         "Needs no token, and is not audited."
     ),
     "metrics": (
