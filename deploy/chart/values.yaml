@@ -70,7 +70,7 @@ queue:
   storage: 8Gi
   # The memory limit must be at least 1Gi, and determines --memory_bytes.
   resources:
-    requests: {cpu: 100m, memory: 256Mi}
+    requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 1Gi}
   extraArgs: []
   existingTlsSecret: ""
@@ -85,7 +85,7 @@ cache:
   # The memory limit must be at least 512Mi. With `storage`, it determines --capacity_bytes and
   # --store_bytes.
   resources:
-    requests: {cpu: 100m, memory: 256Mi}
+    requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 2Gi}
   extraArgs: []
   existingTlsSecret: ""
@@ -100,7 +100,7 @@ store:
   # changes it.
   dataDirectory: node
   resources:
-    requests: {cpu: 100m, memory: 128Mi}
+    requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 1Gi}
   extraArgs: []
   existingTlsSecret: ""
@@ -108,7 +108,7 @@ store:
   witness:
     storage: 1Gi
     resources:
-      requests: {cpu: 20m, memory: 64Mi}
+      requests: {cpu: 10m, memory: 64Mi}
       limits: {memory: 256Mi}
     extraArgs: []
     # Set this if, and only if, the store has an `existingTlsSecret`.

@@ -16,7 +16,7 @@ The arguments do not depend on `replicas`, so adding pods restarts none. A pod t
 - {{ ternary "witness" "serve" (eq $workload.component "witness") }}
 - --addr=0.0.0.0:8000
 - --peers={{ join "," $founders }}
-- --data_dir=/data/{{ $workload.dataDirectory | default "node" }}
+- --data_dir=/data/{{ $workload.dataDirectory }}
 - --tls_cert=/tls/tls.crt
 - --tls_key=/tls/tls.key
 - --tls_ca=/tls/ca.crt

@@ -6,6 +6,7 @@ Each item has the service's values, and these fields:
   service            The same, except that the witness belongs to "store".
   name               The name of the StatefulSet, and of the Service for clients.
   command            The service's command, which is also the name of its image.
+  dataDirectory      A directory on the volume, whose root may contain lost+found.
   domain             The DNS name of the headless Service. Each pod has a name below it.
   tlsSecret          The name of the Secret with the certificate.
   credentialsSecret  The name of the Secret with the tokens. The witness has none.
@@ -20,7 +21,7 @@ Each item has the service's values, and these fields:
     {{- $name := printf "%s-%s" $.Release.Name $component }}
     {{- $workload := deepCopy (ternary $values.witness $values (eq $component "witness")) }}
     {{- if eq $component "witness" }}
-      {{- $_ := merge $workload (dict "replicas" 1 "dataDirectory" $values.dataDirectory) }}
+      {{- $_ := merge $workload (dict "replicas" 1) }}
     {{- else }}
       {{- $_ := merge $workload (dict
         "replicas" ($values.replicas | default 2)
@@ -31,6 +32,7 @@ Each item has the service's values, and these fields:
       "service" $service
       "name" $name
       "command" (get $commands $service)
+      "dataDirectory" ($values.dataDirectory | default "node")
       "domain" (include "chart.domain" (list $ $component))
       "tlsSecret" ($workload.existingTlsSecret | default (printf "%s-tls" $name))) }}
     {{- $workloads = append $workloads $workload }}

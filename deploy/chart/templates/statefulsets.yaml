@@ -83,6 +83,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: DATA_DIR
+              value: /data/{{ .dataDirectory }}
             # These variables let `kubectl exec` run the service's command without any options.
             - name: {{ $prefix }}_URL
               value: https://$(POD_NAME).{{ .domain }}:8000
@@ -113,11 +115,12 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # A failover makes all nodes unready for a moment, which must not empty the Service.
           readinessProbe:
             httpGet: {path: /readyz, port: https, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
-            failureThreshold: 3
+            failureThreshold: 5
           resources:
             {{- toYaml .resources | nindent 12 }}
           securityContext:
