@@ -89,7 +89,7 @@ wheels: ## Check that all requirements have wheels for each supported platform a
 
 shell: ## Check the shell scripts with shellcheck, which is installed from PyPI if it is missing.
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
-	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/lib.sh .ci/run .ci/release nodekit/deployment/templates/*.sh deploy/tests/*.sh
+	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/lib.sh .ci/run .ci/release nodekit/deployment/templates/*.sh deploy/tests/*.sh deploy/tests/*/*.sh
 
 workflows: ## Check the GitHub Actions workflow. This needs actionlint.
 	actionlint

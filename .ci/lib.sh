@@ -140,6 +140,13 @@ from_conda() {
   fi
 }
 
+# add_program PROGRAM PACKAGE: put a program from conda-forge on the PATH, unless it is there already.
+add_program() {
+  command -v "$1" >/dev/null || timed retry from_conda "$1" "$2"
+  PATH=$PATH:$ROOT/.run/$1/bin
+  command -v "$1" >/dev/null || skip "the tests with $1" "$1 is not installed"
+}
+
 # preinstall VENV PYTHON FILE...: create an environment if necessary, and fill it with uv. This only
 # saves time. pip checks the environment afterward, and installs whatever is missing.
 preinstall() {
@@ -272,6 +279,7 @@ set_up() {
   timed install_tools
   timed prepare .run/uv .ci/requirements-uv.txt
   timed create_test_environment
+  add_program helm kubernetes-helm=4.2.0
 }
 
 print_summary() {

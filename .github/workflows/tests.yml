@@ -75,3 +75,18 @@ jobs:
         run: .ci/run
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: .ci/release
+
+  # The runner's image includes Docker, kind, kubectl and Helm.
+  kind:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: ./scripts/test.sh --full deploy/tests/test_chart.py
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: ./scripts/test.sh --full -x deploy/tests/test_kubernetes.py
+        env:
+          KUBERNETES_TESTS: kind

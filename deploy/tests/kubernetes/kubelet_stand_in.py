@@ -7,7 +7,7 @@ These are the main differences from a real cluster:
 
 * All nodes share one network, one kube-proxy and one set of images. Volumes belong to no node.
 * CPU limits and the sizes of volumes are not enforced, and every volume is a plain directory.
-* A container restarts within 5 s, and a changed Secret reaches its volumes at once.
+* A container restarts within 5 s, and a changed Secret reaches its volumes immediately.
 * Probes have no jitter and follow no redirects. The stand-in creates no Events.
 """
 
@@ -66,8 +66,8 @@ async def run_pods(api, group, workers, root):
             del workers[uid]
 
 
-async def announce_changes(api, resource, workers):
-    async for _, source in api.watch(resource):
+async def announce_changed_secrets(api, workers):
+    async for _, source in api.watch("secrets"):
         for worker in workers.values():
             if worker.namespace == source["metadata"]["namespace"]:
                 worker.sources_changed.set()
@@ -86,8 +86,7 @@ async def main(state):
     async with session, asyncio.TaskGroup() as group:
         for number in range(1, NODE_COUNT + 1):
             group.create_task(run_node(api, f"node-{number}"))
-        for resource in ("secrets", "configmaps"):
-            group.create_task(announce_changes(api, resource, workers))
+        group.create_task(announce_changed_secrets(api, workers))
         group.create_task(provision_volumes(api, state / "volumes"))
         await run_pods(api, group, workers, state / "pods")
 

@@ -4,8 +4,7 @@ import base64
 import re
 
 PROBE_KINDS = ("startupProbe", "readinessProbe", "livenessProbe")
-PROBE_FIELDS = """httpGet initialDelaySeconds periodSeconds timeoutSeconds successThreshold
-    failureThreshold"""
+PROBE_FIELDS = "httpGet periodSeconds timeoutSeconds successThreshold failureThreshold"
 SECURITY_FIELDS = "runAsUser runAsGroup runAsNonRoot seccompProfile"
 # For each path in the specification, the fields that the stand-in or the control plane implements.
 SUPPORTED_FIELDS = {
@@ -14,10 +13,11 @@ SUPPORTED_FIELDS = {
         topologySpreadConstraints schedulerName priority priorityClassName preemptionPolicy
         serviceAccount serviceAccountName automountServiceAccountToken imagePullSecrets""",
     "spec.securityContext": f"{SECURITY_FIELDS} fsGroup fsGroupChangePolicy",
-    "spec.volumes": "name persistentVolumeClaim emptyDir secret configMap projected",
+    "spec.volumes": "name persistentVolumeClaim emptyDir secret projected",
     "spec.volumes.persistentVolumeClaim": "claimName",
-    "spec.volumes.projected.sources": "secret configMap",
-    "spec.containers": f"""name image imagePullPolicy command args workingDir env ports resources
+    "spec.volumes.projected.sources": "secret",
+    "spec.volumes.secret": "secretName items defaultMode",
+    "spec.containers": f"""name image imagePullPolicy args env ports resources
         volumeMounts securityContext lifecycle terminationMessagePath terminationMessagePolicy
         {" ".join(PROBE_KINDS)}""",
     "spec.containers.securityContext": f"""{SECURITY_FIELDS} readOnlyRootFilesystem capabilities
@@ -29,9 +29,15 @@ SUPPORTED_FIELDS = {
     "spec.containers.lifecycle": "preStop",
     "spec.containers.lifecycle.preStop": "exec",
     **{f"spec.containers.{kind}": PROBE_FIELDS for kind in PROBE_KINDS},
-    **{f"spec.containers.{kind}.httpGet": "path port scheme httpHeaders" for kind in PROBE_KINDS},
+    **{f"spec.containers.{kind}.httpGet": "path port scheme" for kind in PROBE_KINDS},
 }
-SIZE_UNITS = {"": 1, "m": 1e-3, "k": 1e3, "M": 1e6, "G": 1e9, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
+# Fields of which the stand-in implements only one value.
+REQUIRED_VALUES = {
+    "automountServiceAccountToken": False,
+    "dnsPolicy": "ClusterFirst",
+    "enableServiceLinks": False,
+    "restartPolicy": "Always",
+}
 
 
 class CannotStart(Exception):
@@ -53,10 +59,7 @@ def check_supported(spec):
     features = list(find_unsupported_fields(spec, "spec"))
     if len(spec["containers"]) > 1:
         features.append("several containers")
-    if spec["dnsPolicy"] != "ClusterFirst":
-        features.append(f"dnsPolicy {spec['dnsPolicy']}")
-    if any(volume["name"].startswith("kube-api-access-") for volume in spec.get("volumes", [])):
-        features.append("service account tokens (set automountServiceAccountToken to false)")
+    features += [f"this {key}" for key, value in REQUIRED_VALUES.items() if spec.get(key) != value]
     if features:
         raise CannotStart("UnsupportedByStandIn", f"The stand-in lacks {', '.join(features)}.")
 
@@ -70,29 +73,13 @@ def expand(text, environment):
     )
 
 
-def read_field(pod, path):
-    if match := re.fullmatch(r"metadata\.(labels|annotations)\['(.+)'\]", path):
-        return pod["metadata"].get(match[1], {}).get(match[2], "")
-    section, field = path.split(".")
-    if not isinstance(value := pod[section].get(field), str):
-        raise CannotStart("UnsupportedByStandIn", f"The stand-in lacks the fieldRef {path}.")
-    return value
-
-
 async def build_environment(api, pod):
     namespace, environment = pod["metadata"]["namespace"], {}
-    if pod["spec"]["enableServiceLinks"]:  # These variables can collide with a program's settings.
-        for service in (await api.get(namespace, "services", ""))["items"]:
-            if (host := service["spec"].get("clusterIP", "None")) != "None":
-                prefix = service["metadata"]["name"].upper().replace("-", "_")
-                port = service["spec"]["ports"][0]["port"]
-                environment[f"{prefix}_SERVICE_HOST"] = host
-                environment[f"{prefix}_SERVICE_PORT"] = str(port)
-                environment[f"{prefix}_PORT"] = f"tcp://{host}:{port}"
     for variable in pod["spec"]["containers"][0].get("env", []):
         name, source = variable["name"], variable.get("valueFrom", {})
         if "fieldRef" in source:
-            environment[name] = read_field(pod, source["fieldRef"]["fieldPath"])
+            section, field = source["fieldRef"]["fieldPath"].split(".")
+            environment[name] = pod[section][field]
         elif reference := source.get("secretKeyRef"):
             secret = await api.get(namespace, "secrets", reference["name"]) or {}
             if reference["key"] in secret.get("data", {}):
@@ -132,13 +119,6 @@ async def build_run_arguments(api, pod, image_user):
     options = build_security_options(pod["spec"], image_user)
     options += [f"--env={name}={value}" for name, value in environment.items()]
     if limit := container["resources"].get("limits", {}).get("memory"):
-        number, unit = re.fullmatch(r"([\d.e]+)(\D*)", limit).groups()
-        size = int(float(number) * SIZE_UNITS[unit])
-        options += [f"--memory={size}", f"--memory-swap={size}"]
-    if "workingDir" in container:
-        options.append(f"--workdir={container['workingDir']}")
-    words = container.get("command", []) + container.get("args", [])
-    words = [expand(word, environment) for word in words]
-    if container.get("command"):
-        options.append(f"--entrypoint={words.pop(0)}")
-    return [*options, container["image"], *words]
+        options += [f"--memory={limit}B", f"--memory-swap={limit}B"]  # Docker writes 1Gi as 1GiB.
+    arguments = [expand(argument, environment) for argument in container.get("args", [])]
+    return [*options, container["image"], *arguments]

@@ -28,8 +28,9 @@ async def provision_volumes(api, root):
             await api.request("DELETE", f"/api/v1/persistentvolumes/{name}", allow=[404])
             shutil.rmtree(directory)
         elif event != "DELETED" and "volumeName" not in spec and not directory.exists():
-            directory.mkdir(parents=True)
-            directory.chmod(0o755)  # This is the mode of a new file system's root.
+            # This imitates the root of a new ext4 file system.
+            (directory / "lost+found").mkdir(0o700, parents=True)
+            directory.chmod(0o755)
             volume_spec = {
                 "storageClassName": STORAGE_CLASS,
                 "accessModes": spec["accessModes"],
@@ -84,15 +85,15 @@ class PodVolumes:
         self.namespace = pod["metadata"]["namespace"]
         self.group = self.spec["securityContext"].get("fsGroup")
         self.paths = {}  # The directory of each prepared volume, by name.
-        self.files = {}  # The current files of each secret, configMap or projected volume, by name.
+        self.files = {}  # The current files of each secret or projected volume, by name.
 
     async def update(self):
-        """Prepare the volumes that are missing, and apply changes of Secrets and ConfigMaps."""
+        """Prepare the volumes that are missing, and apply changes of Secrets."""
         for volume in self.spec.get("volumes", []):
             name = volume["name"]
             if name not in self.paths:
                 self.paths[name] = await self.prepare(volume)
-            if volume.keys() & {"secret", "configMap", "projected"}:
+            if volume.keys() & {"secret", "projected"}:
                 files = await self.read_files(volume)
                 if files != self.files.get(name):
                     swap_files(self.paths[name], files, self.group)
@@ -119,32 +120,19 @@ class PodVolumes:
 
     async def read_files(self, volume):
         """Return the content and the mode of each file, by relative path."""
-        settings = volume.get("secret") or volume.get("configMap") or volume["projected"]
+        settings = volume.get("secret") or volume["projected"]
         files = {}
-        for entry in settings["sources"] if "projected" in volume else [volume]:
-            resource = "secrets" if "secret" in entry else "configmaps"
-            source = entry.get("secret") or entry["configMap"]
+        for entry in settings.get("sources", [volume]):
+            source = entry["secret"]
             name = source.get("secretName") or source["name"]
-            stored = await self.api.get(self.namespace, resource, name)
-            if stored is None:
-                if source.get("optional"):
-                    continue
-                raise CannotStart("ContainerCreating", f"{resource}/{name} does not exist.")
-            decode = base64.b64decode if resource == "secrets" else str.encode
-            data = {key: decode(value) for key, value in stored.get("data", {}).items()}
-            data |= {
-                key: base64.b64decode(text) for key, text in stored.get("binaryData", {}).items()
-            }
-            for item in source.get("items") or [{"key": key, "path": key} for key in data]:
-                if item["key"] in data:
-                    files[item["path"]] = (
-                        data[item["key"]],
-                        item.get("mode", settings["defaultMode"]),
-                    )
-                elif not source.get("optional"):
-                    raise CannotStart(
-                        "ContainerCreating", f"{resource}/{name} lacks {item['key']}."
-                    )
+            secret = await self.api.get(self.namespace, "secrets", name)
+            if secret is None:
+                raise CannotStart("ContainerCreating", f"The Secret {name} does not exist.")
+            for item in source.get("items") or [
+                {"key": key, "path": key} for key in secret["data"]
+            ]:
+                content = base64.b64decode(secret["data"][item["key"]])
+                files[item["path"]] = content, settings["defaultMode"]
         return files
 
     def build_mount_options(self):

@@ -60,7 +60,7 @@ class PodWorker:
             os.environ["CLUSTER_LOGS"], "pods", f"{self.namespace}_{self.name}.log"
         )
         self.deleted = asyncio.Event()
-        self.sources_changed = asyncio.Event()  # A Secret or a ConfigMap may have changed.
+        self.sources_changed = asyncio.Event()  # A Secret may have changed.
         self.report_lock = asyncio.Lock()
         self.sandbox = None  # The sandbox's ID, once it runs.
         self.starts = 0
@@ -114,9 +114,7 @@ class PodWorker:
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
             last_exit = await self.supervise_container()
-            policy = self.spec["restartPolicy"]
-            restart = policy == "Always" or (policy == "OnFailure" and last_exit["exitCode"])
-            if self.deleted.is_set() or not restart:
+            if self.deleted.is_set():
                 break
             state = {"waiting": {"reason": "CrashLoopBackOff"}}
             await self.report(state=state, lastState={"terminated": last_exit})
@@ -265,27 +263,25 @@ class PodWorker:
 
         The readiness probe outlives this call, so its task is added to `group` and to `helpers`.
         """
-        start = time.monotonic()
-        if "startupProbe" in self.container and not await anext(self.probe("startupProbe", start)):
+        if "startupProbe" in self.container and not await anext(self.probe("startupProbe")):
             return
         await self.report(started=True, ready="readinessProbe" not in self.container)
         if "readinessProbe" in self.container:
-            helpers.append(group.create_task(self.track_readiness(start)))
+            helpers.append(group.create_task(self.track_readiness()))
         if "livenessProbe" not in self.container:
             await asyncio.Future()
-        async for healthy in self.probe("livenessProbe", start):
+        async for healthy in self.probe("livenessProbe"):
             if not healthy:
                 return
 
-    async def track_readiness(self, start):
-        async for ready in self.probe("readinessProbe", start):
+    async def track_readiness(self):
+        async for ready in self.probe("readinessProbe"):
             if ready != self.container_status["ready"]:
                 await self.report(ready=ready)
 
-    async def probe(self, kind, start):
+    async def probe(self, kind):
         """Probe periodically, and yield each result that has reached its threshold."""
         probe = self.container[kind]
-        await asyncio.sleep(start + probe.get("initialDelaySeconds", 0) - time.monotonic())
         previous, streak = None, 0
         while True:
             next_time = time.monotonic() + probe["periodSeconds"]
@@ -305,12 +301,11 @@ class PodWorker:
         }
         port = ports.get(target["port"], target["port"])
         url = f"{target['scheme'].lower()}://{self.address}:{port}/{target['path'].lstrip('/')}"
-        headers = {header["name"]: header["value"] for header in target.get("httpHeaders", [])}
         try:
             async with (
                 asyncio.timeout(timeout),
                 aiohttp.ClientSession() as session,
-                session.get(url, headers=headers, ssl=False, allow_redirects=False) as response,
+                session.get(url, ssl=False, allow_redirects=False) as response,
             ):
                 body = await response.read()
                 return None if response.ok else f"HTTP {response.status} {body[:200]}"

@@ -154,11 +154,13 @@ wait_until kubectl --server https://kubernetes.default.svc get --raw /readyz # T
 
 REAL_KUBECTL=$(command -v kubectl)
 ln -s "$here/kubectl_wrapper.sh" "$state/bin/kubectl"
-export REAL_KUBECTL PATH=$state/bin:$PATH
-declare -p PATH KUBECONFIG KUBECACHEDIR REAL_KUBECTL CLUSTER_LOGS DOCKER_{HOST,CONFIG,BUILDKIT} >/run/cluster.env
+# The images are already in the engine that runs the pods, so `kind load` has nothing to do.
+install /dev/stdin "$state/bin/kind" <<<'#!/bin/sh'
+export REAL_KUBECTL PATH=$state/bin:$PATH KUBERNETES_TESTS=stand-in
+declare -p PATH KUBERNETES_TESTS KUBECONFIG KUBECACHEDIR REAL_KUBECTL CLUSTER_LOGS DOCKER_{HOST,CONFIG,BUILDKIT} >/run/cluster.env
 echo "The cluster is ready. Its logs are in $CLUSTER_LOGS." >&2
 
-# Report a component's crash at once, because the command may wait a long time for its pods.
+# Report a component's crash immediately, because the command may wait a long time for its pods.
 (while check_components; do sleep 2; done) &
 pids[monitor]=$!
 code=0

@@ -1,0 +1,283 @@
+"""Run the commands of kubernetes.md against a Kubernetes control plane, beside the example shop.
+
+The tests share one installation and must run in order. They never use an existing cluster:
+
+* `kubernetes/with_cluster.sh` provides a private one, and sets KUBERNETES_TESTS=stand-in.
+* With KUBERNETES_TESTS=kind, the tests create a kind cluster and delete it afterward.
+"""
+
+import base64
+import json
+import os
+from contextlib import closing
+
+import pytest
+
+from deploy.tests.container_engine import Shell
+from deploy.tests.kubernetes import shop_pod
+from scripts.tests.manual_pages import shell_lines
+from testkit.cluster import until_blocking
+
+CLUSTER = os.environ.get("KUBERNETES_TESTS")
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.cluster,
+    pytest.mark.skipif(CLUSTER not in ("stand-in", "kind"), reason="requires KUBERNETES_TESTS"),
+    pytest.mark.timeout(1800),
+]
+
+RELEASE = "-l app.kubernetes.io/instance=ds"
+UPGRADE = "helm upgrade ds deploy/chart --reset-then-reuse-values"
+COMMANDS = {
+    "lock": "lock-manager",
+    "queue": "message-queue",
+    "cache": "mesi-cache",
+    "store": "secure-store",
+}
+
+
+@pytest.fixture(scope="module")
+def shell(tmp_path_factory, import_path):
+    shell = Shell(tmp_path_factory.mktemp("kubernetes"), import_path)
+    for name in ("CACHE", "CONFIG", "DATA"):
+        shell.variables[f"HELM_{name}_HOME"] = str(shell.directory / "helm")
+    if CLUSTER == "kind":
+        shell.variables["KUBECONFIG"] = str(shell.directory / "kubeconfig")
+        shell.variables["KIND_CLUSTER_NAME"] = shell.project
+        shell.run("kind create cluster --wait 5m")
+    try:
+        shell.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
+        yield shell
+    finally:
+        if CLUSTER == "kind":
+            shell.run("kind delete cluster")
+
+
+@pytest.fixture(scope="module")
+def shop(shell):
+    """Install the chart, and return the shop's pod with a little data in each service."""
+    shell.run(*shell_lines("deploy/kubernetes.md", "Install"))
+    shop_pod.build_image(shell)
+    with closing(shop_pod.ShopPod(shell)) as shop:
+        shop.send("store 0.01")
+        yield shop
+
+
+def get_objects(shell, kind):
+    items = json.loads(shell.run(f"kubectl get {kind} {RELEASE} -o json"))["items"]
+    return {item["metadata"]["name"]: item for item in items}
+
+
+def get_pod_ids(shell):
+    return {name: pod["metadata"]["uid"] for name, pod in get_objects(shell, "pods").items()}
+
+
+def get_secrets(shell):
+    return {name: secret["data"] for name, secret in get_objects(shell, "secrets").items()}
+
+
+def wait_for_pods(shell, replaced=()):
+    """Wait until all pods are ready, and none of them has an ID in `replaced`."""
+
+    def are_ready():
+        count = sum(x["spec"]["replicas"] for x in get_objects(shell, "statefulsets").values())
+        pods = get_objects(shell, "pods").values()
+        return len(pods) == count and all(
+            pod["metadata"]["uid"] not in replaced
+            and any(
+                (condition["type"], condition["status"]) == ("Ready", "True")
+                for condition in pod["status"].get("conditions", ())
+            )
+            for pod in pods
+        )
+
+    until_blocking(are_ready, "all pods to be ready", timeout_s=900, poll_s=2)
+
+
+def get_members(shell, service):
+    output = shell.run(f"kubectl exec ds-{service}-0 -- {COMMANDS[service]} members list --json")
+    return sorted(json.loads(line)["id"] for line in output.splitlines())
+
+
+def require_refusal(shell, command, message):
+    result = shell.attempt(command)
+    assert result.returncode != 0, command
+    assert message in result.stderr
+
+
+def restart_all_pods_in_turn(shell):
+    old_pods = get_pod_ids(shell).values()
+    shell.run(f"kubectl rollout restart statefulset {RELEASE}")
+    wait_for_pods(shell, replaced=old_pods)
+
+
+def test_installation_is_secure_and_healthy(shell, shop):
+    secrets = get_secrets(shell)
+    tokens = [
+        base64.b64decode(data[name])
+        for data in secrets.values()
+        for name in data
+        if name.endswith(".token")
+    ]
+    assert len(set(tokens)) == 12
+    for service, command in COMMANDS.items():
+        subcommand = f"kubectl exec -i ds-{service}-0 -- {command} members list --token_file"
+        for token in ("token-admin-123", "token-user-ABC"):
+            require_refusal(shell, f"echo {token} | {subcommand} /dev/stdin", "token")
+    with shop.undisturbed():
+        for pod in get_pod_ids(shell).keys() - {"ds-witness-0"}:
+            command = f"kubectl exec {pod} -- {COMMANDS[pod.split('-')[1]]} status"
+            until_blocking(
+                lambda command=command: "warning" not in shell.run(command),
+                f"the warnings of {pod} to end",
+                timeout_s=120,
+            )
+
+
+def test_budget_allows_one_eviction_among_store_and_witness(shell, shop):
+    def evict(pod):
+        body = json.dumps(
+            {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        )
+        path = f"/api/v1/namespaces/default/pods/{pod}/eviction"
+        return f"echo '{body}' | kubectl create --raw {path} -f -"
+
+    witness = get_pod_ids(shell)["ds-witness-0"]
+    with shop.undisturbed():
+        shell.run(evict("ds-witness-0"))
+        require_refusal(shell, evict("ds-store-0"), "disruption budget")
+        wait_for_pods(shell, replaced=[witness])
+
+
+def test_upgrade_keeps_the_secrets(shell, shop):
+    secrets, pods = get_secrets(shell), get_pod_ids(shell)
+    with shop.undisturbed():
+        shell.run(*shell_lines("deploy/kubernetes.md", "Upgrade or change a setting"))
+    changed = {name for name, _ in pods.items() - get_pod_ids(shell).items()}
+    assert changed == {"ds-lock-0", "ds-lock-1", "ds-lock-2"}
+    assert get_secrets(shell) == secrets
+
+
+def test_rolling_update_of_everything(shell, shop):
+    with shop.undisturbed():
+        restart_all_pods_in_turn(shell)
+
+
+def test_deleted_pods_return(shell, shop):
+    names = [f"ds-{service}-1" for service in COMMANDS]
+    pods = get_pod_ids(shell)
+    with shop.undisturbed():
+        shell.run(f"kubectl delete pod {' '.join(names)}")
+        wait_for_pods(shell, replaced=[pods[name] for name in names])
+
+
+def test_adding_nodes_restarts_none(shell, shop):
+    pods = get_pod_ids(shell)
+    with shop.undisturbed():
+        shell.run(*shell_lines("deploy/kubernetes.md", "Add nodes"))
+    for service in ("lock", "queue", "cache"):
+        assert get_members(shell, service) == [f"ds-{service}-{number}" for number in range(5)]
+    assert pods.items() < get_pod_ids(shell).items()
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("lock-0", "queue-0", "cache-0", "store-0"),
+        ("lock-3", "queue-3", "cache-3", "witness-0"),
+    ],
+    ids=["founders", "newcomers"],
+)
+def test_replaced_volumes_are_filled(shell, shop, names):
+    delete_claim, delete_pod, set_anchors_aside, remove_lost = shell_lines(
+        "deploy/kubernetes.md", "Replace a volume"
+    )
+    claims, pods = get_objects(shell, "pvc"), get_pod_ids(shell)
+    with shop.undisturbed():
+        shell.run(
+            delete_claim.replace("data-ds-queue-1", " ".join(f"data-ds-{x}" for x in names)),
+            delete_pod.replace("ds-queue-1", " ".join(f"ds-{name}" for name in names)),
+            remove_lost if "cache-3" in names else set_anchors_aside,
+        )
+        wait_for_pods(shell, replaced=[pods[f"ds-{name}"] for name in names])
+    for name, claim in get_objects(shell, "pvc").items():
+        is_new = claim["metadata"]["uid"] != claims[name]["metadata"]["uid"]
+        assert is_new == (name.removeprefix("data-ds-") in names)
+
+
+def test_plain_reduction_is_refused(shell, shop):
+    pods = get_pod_ids(shell)
+    for command in (
+        f"{UPGRADE} --set queue.replicas=3",
+        "helm upgrade ds deploy/chart --reset-values",
+        "kubectl scale statefulset/ds-cache --replicas=4",
+        """kubectl patch statefulset/ds-lock -p '{"spec": {"replicas": 3}}'""",
+    ):
+        require_refusal(shell, command, "Remove nodes")
+    wait_for_pods(shell)
+    assert get_pod_ids(shell) == pods
+
+
+def test_complete_restart_loses_nothing(shell, shop):
+    pods = get_pod_ids(shell).values()
+    shell.run(f"kubectl delete pod --now {RELEASE}")
+    wait_for_pods(shell, replaced=pods)
+    shop.send("verify")
+
+
+def test_removing_nodes(shell, shop):
+    lines = shell_lines("deploy/kubernetes.md", "Remove nodes")
+    with shop.undisturbed():
+        for service in ("lock", "queue", "cache"):
+            script = "\n".join(lines).replace("message-queue", COMMANDS[service])
+            if service == "cache":
+                option = "--cluster_secret_file /credentials/cluster.secret"
+                script = script.replace("remove", f"remove {option}")
+            shell.run(script.replace("queue.", f"{service}.").replace("ds-queue", f"ds-{service}"))
+            assert get_members(shell, service) == [f"ds-{service}-{number}" for number in range(3)]
+
+
+def test_reinstall_reuses_volumes_and_secrets(shell, shop):
+    uninstall, _ = shell_lines("deploy/kubernetes.md", "Uninstall")
+    secrets = get_secrets(shell)
+    shell.run(uninstall, f"kubectl wait pod --for=delete --timeout=5m {RELEASE}")
+
+    shell.run("kubectl get secret ds-store-credentials -o yaml > kept.yaml")
+    shell.run("kubectl delete secret ds-store-credentials")
+    require_refusal(shell, "helm install ds deploy/chart", "a new master key cannot decrypt")
+    shell.run("kubectl create -f kept.yaml")
+
+    shell.run("helm install ds deploy/chart --wait --set renderSecrets=true")
+    assert get_secrets(shell) == secrets
+    shop.send("verify")
+
+
+def test_restore_into_a_new_installation(shell, shop):
+    listings = (
+        "kubectl exec ds-lock-0 -- lock-manager locks --json | grep -c preload-",
+        "kubectl exec ds-queue-0 -- message-queue backup - | grep -c 'value [0-9]*, version'",
+        "kubectl exec ds-store-1 -- secure-store get site/password",
+    )
+    expected = shell.run(*listings)
+    shell.run(*shell_lines("deploy/kubernetes.md", "Back up"))
+    shell.run(*shell_lines("deploy/kubernetes.md", "Uninstall"))
+    assert get_objects(shell, "pvc,secrets") == {}
+    shell.run(*shell_lines("deploy/kubernetes.md", "Restore"))
+    assert shell.run(*listings) == expected
+    shell.run(*shell_lines("deploy/kubernetes.md", "Back up"))
+    require_refusal(shell, "helm upgrade ds deploy/chart --reset-values", "store.dataDirectory")
+
+
+def test_rendered_manifests_and_rolling_update_with_much_data(shell, shop):
+    shell.run(*shell_lines("deploy/kubernetes.md", "Uninstall"))
+    shell.run(
+        *shell_lines("deploy/kubernetes.md", "Use Argo CD or `helm template`"),
+        "helm template ds deploy/chart | kubectl apply -f -",
+    )
+    wait_for_pods(shell)
+    with closing(shop_pod.ShopPod(shell)) as new_shop:
+        new_shop.send("store 1")
+        with new_shop.undisturbed():
+            restart_all_pods_in_turn(shell)
+    for pod in get_objects(shell, "pods").values():
+        assert pod["status"]["containerStatuses"][0]["restartCount"] == 0
