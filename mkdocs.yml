@@ -125,6 +125,7 @@ nav:
       - Set up:
           - Three machines: deploy/machines.md
           - Containers: deploy/containers.md
+          - Kubernetes: deploy/kubernetes.md
           - TLS: deploy/tls.md
           - Tokens: deploy/tokens.md
           - Proxies: deploy/proxies.md
