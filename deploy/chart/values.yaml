@@ -1,14 +1,15 @@
 # deploy/kubernetes.md explains how to install and operate this chart.
 
 image:
-  # The registry and path to which you have pushed the images, such as registry.example.com/team.
+  # The registry and path to which you have pushed the images, such as docker.io/ACCOUNT.
   # With "localhost", Kubernetes never pulls, so the images must be loaded on every machine.
   registry: localhost
+  # Quote a tag that looks like a number, or pass it with --set-string.
   tag: local
   # The names of Secrets with the registry's credentials.
   pullSecrets: []
 
-# The class of the volumes. If it is empty, Kubernetes uses its default class.
+# The class of the volumes. If it is empty, Kubernetes uses its default class. It cannot change.
 storageClass: ""
 # The DNS domain of the Kubernetes cluster. It is part of the nodes' addresses, so it cannot change.
 clusterDomain: cluster.local
@@ -17,15 +18,18 @@ clusterDomain: cluster.local
 antiAffinity: preferred
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+podLabels: {}
 podAnnotations: {}
-# Set these to null if your platform assigns the IDs, as OpenShift does.
+# Set all three to null if your platform assigns the IDs, as OpenShift does.
 podSecurityContext:
   runAsUser: 1000
   runAsGroup: 1000
   fsGroup: 1000
 
-# The longest time for which a terminating pod keeps running because it is not safe to stop.
-safeToStopTimeoutSeconds: 120
+# The longest time for which a terminating pod keeps running because it is not safe to stop. Lower
+# it for a cache without backups or a store in strict mode, whose nodes are never safe to stop.
+safeToStopTimeoutSeconds: 3600
 # Reject `kubectl scale` and any other request that reduces a service's replicas. Installing this
 # policy needs permissions for the whole Kubernetes cluster.
 admissionPolicy: true
@@ -45,10 +49,9 @@ prometheusRule:
 # that their comments describe.
 lock:
   enabled: true
-  # From 3 to 5. Pods 0 to 2 found the cluster, and the others join it.
+  # From 3 to 5. Pods 0 to 2 bootstrap the cluster, and the others join it.
   replicas: 3
-  # Confirm that the pods from this ordinal on are no longer members, so that `replicas` can be
-  # reduced to the same number. 0 confirms nothing.
+  # After removing members, set this to the new value of `replicas`, to confirm the reduction.
   shrinkTo: 0
   # The size of each pod's volume. Sizes and memory limits are whole numbers of Mi, Gi or Ti.
   storage: 2Gi

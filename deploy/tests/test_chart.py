@@ -140,6 +140,8 @@ def test_existing_secrets_replace_the_generated_ones():
         ("store.replicas=3", "replicas"),
         ("queue.storage=10GB", "storage"),
         ("queue.resources.limits.memory=512Mi", "at least 1Gi"),
+        ("lock.resources.requests.memory=4Gi", "Raise the limit"),
+        ("cache.storage=1Mi", "at least 256Mi"),
         ("cache.resources.limits=null", "limits"),
         ("cache.extraArgs={capacity=5}", "extraArgs"),
         ("cache.replicas=5,cache.shrinkTo=3", "Set shrinkTo to 0"),
@@ -153,6 +155,10 @@ def test_wrong_values_are_rejected(setting, message):
     result = run_template(setting)
     assert result.returncode != 0
     assert message in result.stderr
+
+
+def test_optional_values_may_be_null():
+    assert render_pods("nodeSelector=null,tolerations=null,podLabels=null") == render_pods()
 
 
 def test_release_name_must_fit_into_host_names():

@@ -84,6 +84,7 @@ def wait_for_pods(shell, replaced=()):
         pods = get_objects(shell, "pods").values()
         return len(pods) == count and all(
             pod["metadata"]["uid"] not in replaced
+            and "deletionTimestamp" not in pod["metadata"]
             and any(
                 (condition["type"], condition["status"]) == ("Ready", "True")
                 for condition in pod["status"].get("conditions", ())
@@ -163,6 +164,21 @@ def test_rolling_update_of_everything(shell, shop):
         restart_all_pods_in_turn(shell)
 
 
+def test_upgrade_to_a_missing_image_is_rolled_back(shell, shop):
+    def is_blocked():
+        table = shell.run(
+            "kubectl get pods ds-lock-2 ds-queue-2 ds-cache-2 ds-witness-0 --ignore-not-found"
+        )
+        log = shell.run("kubectl logs ds-store-1")
+        return table.count("ErrImageNeverPull") == 4 and log.count("is not safe to stop") >= 5
+
+    with shop.undisturbed():
+        shell.run(f"{UPGRADE} --set image.tag=missing")
+        until_blocking(is_blocked, "the rollout to stall", timeout_s=300, poll_s=2)
+        shell.run("helm rollback ds --wait --timeout 10m")
+        wait_for_pods(shell)
+
+
 def test_deleted_pods_return(shell, shop):
     names = [f"ds-{service}-1" for service in COMMANDS]
     pods = get_pod_ids(shell)
@@ -225,6 +241,16 @@ def test_complete_restart_loses_nothing(shell, shop):
     shop.send("verify")
 
 
+def test_pods_of_a_cluster_without_a_majority_stop(shell, shop):
+    """The last pods are never safe to stop, which must not delay them for the whole timeout."""
+    shell.run("kubectl cordon -l kubernetes.io/os=linux")
+    shell.run("kubectl delete pod --now ds-lock-0 ds-lock-1 ds-lock-2")
+    shell.run("kubectl delete pod --timeout=3m ds-lock-3 ds-lock-4")
+    shell.run("kubectl uncordon -l kubernetes.io/os=linux")
+    wait_for_pods(shell)
+    shop.send("verify")
+
+
 def test_removing_nodes(shell, shop):
     lines = shell_lines("deploy/kubernetes.md", "Remove nodes")
     with shop.undisturbed():
@@ -242,10 +268,14 @@ def test_reinstall_reuses_volumes_and_secrets(shell, shop):
     secrets = get_secrets(shell)
     shell.run(uninstall, f"kubectl wait pod --for=delete --timeout=5m {RELEASE}")
 
-    shell.run("kubectl get secret ds-store-credentials -o yaml > kept.yaml")
-    shell.run("kubectl delete secret ds-store-credentials")
-    require_refusal(shell, "helm install ds deploy/chart", "a new master key cannot decrypt")
-    shell.run("kubectl create -f kept.yaml")
+    for name, message in (
+        ("ds-store-credentials", "a new master key cannot decrypt"),
+        ("ds-store-tls", "the same authority"),
+        ("ds-witness-tls", "the same authority"),
+    ):
+        shell.run(f"kubectl get secret {name} -o yaml > copy.yaml", "kubectl delete -f copy.yaml")
+        require_refusal(shell, "helm install ds deploy/chart", message)
+        shell.run("kubectl create -f copy.yaml")
 
     shell.run("helm install ds deploy/chart --wait --set renderSecrets=true")
     assert get_secrets(shell) == secrets

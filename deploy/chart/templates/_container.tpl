@@ -2,15 +2,15 @@
 Return a container's arguments. Arguments: the root context and a workload.
 
 The arguments do not depend on `replicas`, so adding pods restarts none. A pod that is listed in
---peers founds the cluster, and any other pod uses --join.
+--peers bootstraps the cluster, and any other pod uses --join.
 */}}
-{{- define "chart.args" -}}
+{{- define "distributed-systems.args" -}}
 {{- $root := first . }}
 {{- $workload := last . }}
-{{- $memory := include "chart.bytes" $workload.resources.limits.memory }}
+{{- $memory := include "distributed-systems.bytes" $workload.resources.limits.memory }}
 {{- $founders := list }}
 {{- range until (ternary 2 3 (eq $workload.service "store")) }}
-  {{- $domain := include "chart.domain" (list $root $workload.service) }}
+  {{- $domain := include "distributed-systems.domain" (list $root $workload.service) }}
   {{- $founders = append $founders (printf "%s-%s-%d.%s:8000" $root.Release.Name $workload.service . $domain) }}
 {{- end }}
 - {{ ternary "witness" "serve" (eq $workload.component "witness") }}
@@ -29,7 +29,7 @@ The arguments do not depend on `replicas`, so adding pods restarts none. A pod t
 {{- end }}
 {{- if eq $workload.component "store" }}
 - --master_key_file=/credentials/master.key
-- --witness=https://{{ $root.Release.Name }}-witness-0.{{ include "chart.domain" (list $root "witness") }}:8000
+- --witness=https://{{ $root.Release.Name }}-witness-0.{{ include "distributed-systems.domain" (list $root "witness") }}:8000
 {{- else if ne $workload.component "witness" }}
 - --join={{ join "," $founders }}
 - --cluster_secret_file=/credentials/cluster.secret
@@ -43,7 +43,7 @@ The arguments do not depend on `replicas`, so adding pods restarts none. A pod t
 While a peer is down, a node stores up to 1.5 times this value. Each byte can take five bytes of
 disk, and four bytes of memory in the index if the values are tiny.
 */}}
-- --store_bytes={{ min (div (include "chart.bytes" $workload.storage) 8) (div $memory 10) }}
+- --store_bytes={{ min (div (include "distributed-systems.bytes" $workload.storage) 8) (div $memory 10) }}
 {{- end }}
 {{- range $workload.extraArgs }}
 - {{ quote . }}
@@ -55,20 +55,23 @@ Return the script that runs before a node receives SIGTERM. Arguments: the root 
 
 The first pause lets every machine remove the pod from the Service. The script then waits while the
 cluster needs this node, because Kubernetes continues a rollout even if another pod is down. The
-wait ends if the node does not respond, or if an uninstall has deleted the headless Service.
+wait ends early if the node does not respond or stays unready, so that a broken cluster can be
+restarted. It also ends if an uninstall has deleted the headless Service.
 
 The witness has no such script. If a rollout stops it together with a store node, the witness
 therefore goes first, and the node waits for its return.
 */}}
-{{- define "chart.preStop" -}}
+{{- define "distributed-systems.preStop" -}}
 {{- $workload := last . -}}
 sleep 5
 deadline=$(($(date +%s) + {{ int (first .).Values.safeToStopTimeoutSeconds }}))
-while [ "$(date +%s)" -lt $deadline ] && getent hosts {{ $workload.domain }} >/dev/null; do
+unready=0
+while [ "$(date +%s)" -lt $deadline ] && [ $unready -lt 5 ] && getent hosts {{ $workload.domain }} >/dev/null; do
   report=$({{ $workload.command }} status --safe_to_stop "$POD_NAME" --token_file /credentials/monitor.token 2>&1)
   code=$?
   echo "$report" >/proc/1/fd/1
   [ $code = 1 ] || break
+  if {{ $workload.command }} status >/dev/null; then unready=0; else unready=$((unready + 1)); fi
   sleep 2
 done
 {{- end }}

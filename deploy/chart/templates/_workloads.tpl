@@ -11,7 +11,7 @@ Each item has the service's values, and these fields:
   tlsSecret          The name of the Secret with the certificate.
   credentialsSecret  The name of the Secret with the tokens. The witness has none.
 */}}
-{{- define "chart.workloads" -}}
+{{- define "distributed-systems.workloads" -}}
 {{- $commands := dict "lock" "lock-manager" "queue" "message-queue" "cache" "mesi-cache" "store" "secure-store" }}
 {{- $workloads := list }}
 {{- range $component := list "lock" "queue" "cache" "store" "witness" }}
@@ -33,7 +33,7 @@ Each item has the service's values, and these fields:
       "name" $name
       "command" (get $commands $service)
       "dataDirectory" ($values.dataDirectory | default "node")
-      "domain" (include "chart.domain" (list $ $component))
+      "domain" (include "distributed-systems.domain" (list $ $component))
       "tlsSecret" ($workload.existingTlsSecret | default (printf "%s-tls" $name))) }}
     {{- $workloads = append $workloads $workload }}
   {{- end }}
@@ -42,25 +42,26 @@ Each item has the service's values, and these fields:
 {{- end }}
 
 {{/* Return the DNS name of a headless Service. Arguments: the root context and a component. */}}
-{{- define "chart.domain" -}}
+{{- define "distributed-systems.domain" -}}
 {{- $root := first . }}
 {{- printf "%s-%s-pods.%s.svc.%s" $root.Release.Name (last .) $root.Release.Namespace $root.Values.clusterDomain }}
 {{- end }}
 
 {{/* Return the labels that select a service's pods, including the store's witness. Arguments: the root context and a workload. */}}
-{{- define "chart.serviceLabels" -}}
+{{- define "distributed-systems.serviceLabels" -}}
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/name: {{ (last .).command }}
+app.kubernetes.io/part-of: distributed-systems
 {{- end }}
 
 {{/* Return the labels that select one StatefulSet's pods. Arguments: the root context and a workload. */}}
-{{- define "chart.labels" -}}
-{{ include "chart.serviceLabels" . }}
+{{- define "distributed-systems.labels" -}}
+{{ include "distributed-systems.serviceLabels" . }}
 app.kubernetes.io/component: {{ (last .).component }}
 {{- end }}
 
 {{/* Convert a size such as 2Gi to bytes. */}}
-{{- define "chart.bytes" -}}
+{{- define "distributed-systems.bytes" -}}
 {{- $factors := dict "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
 {{- mul (regexFind "[0-9]+" .) (get $factors (trunc -2 .)) }}
 {{- end }}

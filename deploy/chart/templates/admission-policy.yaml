@@ -3,7 +3,7 @@ Refuse to stop pods that are still members. checks.yaml does that earlier, but `
 `helm rollback` and Argo CD bypass it. Stopping all pods is allowed, because that loses nothing.
 */}}
 {{- $names := list }}
-{{- range include "chart.workloads" . | fromYamlArray }}
+{{- range include "distributed-systems.workloads" . | fromYamlArray }}
   {{- $names = append $names .name }}
 {{- end }}
 {{- if and .Values.admissionPolicy $names }}

@@ -17,11 +17,20 @@
 {{- end }}
 
 {{- $minimumMemory := dict "lock" "256Mi" "queue" "1Gi" "cache" "512Mi" "store" "256Mi" "witness" "128Mi" }}
-{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- range $workload := include "distributed-systems.workloads" . | fromYamlArray }}
   {{- $minimum := get $minimumMemory .component }}
   {{- $memory := .resources.limits.memory }}
-  {{- if lt (include "chart.bytes" $memory | int64) (include "chart.bytes" $minimum | int64) }}
+  {{- if lt (include "distributed-systems.bytes" $memory | int64) (include "distributed-systems.bytes" $minimum | int64) }}
     {{- fail (printf "The memory limit of the %s is %s, but must be at least %s." .component $memory $minimum) }}
+  {{- end }}
+  {{- $request := dig "requests" "memory" "" .resources | toString }}
+  {{- if regexMatch "^[0-9]+(Mi|Gi|Ti)$" $request }}
+    {{- if gt (include "distributed-systems.bytes" $request | int64) (include "distributed-systems.bytes" $memory | int64) }}
+      {{- fail (printf "The memory request of the %s is %s, but its limit is %s. Raise the limit too." .component $request $memory) }}
+    {{- end }}
+  {{- end }}
+  {{- if lt (include "distributed-systems.bytes" .storage | int64) (include "distributed-systems.bytes" "256Mi" | int64) }}
+    {{- fail (printf "The storage of the %s is %s, but must be at least 256Mi." .component .storage) }}
   {{- end }}
 
   {{- $replicas := int .replicas }}
@@ -33,7 +42,7 @@
     {{- /* A volume outlives an uninstall, so this also catches a reinstall with too few replicas. */}}
     {{- $claim := printf "data-%s-%d" .name $replicas }}
     {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
-      {{- fail (printf "%s.replicas is %d, but the volume %s belongs to a further pod, which may still be a member. Raise the value, or follow \"Remove nodes\" in deploy/kubernetes.md." .component $replicas $claim) }}
+      {{- fail (printf "%s.replicas is %d, but the pod %s-%d has a volume, and may still be a member. Raise the value, or follow \"Remove nodes\" in deploy/kubernetes.md." .component $replicas .name $replicas) }}
     {{- end }}
   {{- end }}
 {{- end }}

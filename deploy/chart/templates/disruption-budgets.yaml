@@ -1,4 +1,4 @@
-{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- range $workload := include "distributed-systems.workloads" . | fromYamlArray }}
 {{- /* The store's budget includes its witness, because a pair needs two of the three pods. */}}
 {{- if ne .component "witness" }}
 ---
@@ -8,11 +8,11 @@ metadata:
   name: {{ .name }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
-    {{- include "chart.labels" (list $ $workload) | nindent 4 }}
+    {{- include "distributed-systems.labels" (list $ $workload) | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      {{- include "chart.serviceLabels" (list $ $workload) | nindent 6 }}
+      {{- include "distributed-systems.serviceLabels" (list $ $workload) | nindent 6 }}
 {{- end }}
 {{- end }}

@@ -1,7 +1,7 @@
-{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- range $workload := include "distributed-systems.workloads" . | fromYamlArray }}
 {{- /* The witness has no metrics. */}}
 {{- if and $.Values.serviceMonitor.enabled (ne .component "witness") }}
-{{- $labels := include "chart.labels" (list $ $workload) }}
+{{- $labels := include "distributed-systems.labels" (list $ $workload) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
@@ -9,7 +9,7 @@ metadata:
   name: {{ .name }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
-    {{- merge (dict) $.Values.serviceMonitor.labels (fromYaml $labels) | toYaml | nindent 4 }}
+    {{- merge (dict) ($.Values.serviceMonitor.labels | default dict) (fromYaml $labels) | toYaml | nindent 4 }}
 spec:
   # The alerts and the dashboard expect the service's command as the name of the job.
   jobLabel: app.kubernetes.io/name
@@ -40,7 +40,7 @@ metadata:
   name: {{ .Release.Name }}-alerts
   namespace: {{ .Release.Namespace | quote }}
   labels:
-    {{- merge (dict) .Values.prometheusRule.labels (dict "app.kubernetes.io/instance" .Release.Name) | toYaml | nindent 4 }}
+    {{- merge (dict) (.Values.prometheusRule.labels | default dict) (dict "app.kubernetes.io/instance" .Release.Name) | toYaml | nindent 4 }}
 spec:
   {{- /*
   alerts.yml is a copy of deploy/alerts.yml, because a chart cannot read files outside its directory.

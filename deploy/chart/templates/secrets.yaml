@@ -11,13 +11,15 @@ none is generated unless `renderSecrets` is set.
 {{- $namespace := .Release.Namespace }}
 {{- if or (lookup "v1" "PersistentVolumeClaim" $namespace "") .Values.renderSecrets }}
 {{- $authority := dict }}
-{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- range $workload := include "distributed-systems.workloads" . | fromYamlArray }}
   {{- $secrets := dict }}
 
-  {{- /* The witness follows the store, and gets a new certificate whenever the store does. */}}
+  {{- /* The witness follows the store in the list, and shares its authority. */}}
+  {{- $isMissing := not (or .existingTlsSecret (lookup "v1" "Secret" $namespace .tlsSecret)) }}
   {{- if ne .component "witness" }}
-    {{- $isMissing := not (or .existingTlsSecret (lookup "v1" "Secret" $namespace .tlsSecret)) }}
     {{- $authority = and $isMissing (genCA (printf "%s authority" .name) 3650) }}
+  {{- else if eq $isMissing (empty $authority) }}
+    {{- fail (printf "Only one of the Secrets %s-store-tls and %s exists, but they need the same authority. Restore the missing one, or delete the other to generate both again." $.Release.Name .tlsSecret) }}
   {{- end }}
   {{- if $authority }}
     {{- $hosts := list (printf "*.%s" .domain) }}
@@ -65,9 +67,10 @@ metadata:
   name: {{ $name }}
   namespace: {{ quote $namespace }}
   labels:
-    {{- include "chart.labels" (list $ $workload) | nindent 4 }}
+    {{- include "distributed-systems.labels" (list $ $workload) | nindent 4 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
 data:
   {{- range $file, $content := $files }}
   {{ $file }}: {{ b64enc $content }}

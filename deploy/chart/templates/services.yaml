@@ -1,5 +1,5 @@
-{{- range $workload := include "chart.workloads" . | fromYamlArray }}
-{{- $labels := include "chart.labels" (list $ $workload) }}
+{{- range $workload := include "distributed-systems.workloads" . | fromYamlArray }}
+{{- $labels := include "distributed-systems.labels" (list $ $workload) }}
 ---
 apiVersion: v1
 kind: Service

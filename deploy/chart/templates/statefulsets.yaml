@@ -1,4 +1,4 @@
-{{- range $workload := include "chart.workloads" . | fromYamlArray }}
+{{- range $workload := include "distributed-systems.workloads" . | fromYamlArray }}
 {{- $arguments := list $ $workload }}
 {{- $prefix := .command | upper | replace "-" "_" }}
 ---
@@ -8,7 +8,7 @@ metadata:
   name: {{ .name }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
-    {{- include "chart.labels" $arguments | nindent 4 }}
+    {{- include "distributed-systems.labels" $arguments | nindent 4 }}
   {{- with .shrinkTo }}
   annotations:
     distributed-systems/shrink-to: {{ quote . }}
@@ -20,11 +20,12 @@ spec:
   podManagementPolicy: Parallel
   selector:
     matchLabels:
-      {{- include "chart.labels" $arguments | nindent 6 }}
+      {{- include "distributed-systems.labels" $arguments | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "chart.labels" $arguments | nindent 8 }}
+        {{- $labels := include "distributed-systems.labels" $arguments | fromYaml }}
+        {{- merge $labels ($.Values.podLabels | default dict) | toYaml | nindent 8 }}
       {{- with $.Values.podAnnotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
@@ -36,7 +37,7 @@ spec:
       securityContext:
         runAsNonRoot: true
         seccompProfile: {type: RuntimeDefault}
-        # A node takes files for a copy if their ownership is set again at each start.
+        # Setting the ownership at each start could make a node treat its directory as a copy.
         fsGroupChangePolicy: OnRootMismatch
         {{- range $field, $id := $.Values.podSecurityContext }}
         {{- if $id }}
@@ -45,7 +46,7 @@ spec:
         {{- end }}
       affinity:
         podAntiAffinity:
-          {{- $selector := dict "matchLabels" (include "chart.serviceLabels" $arguments | fromYaml) | toJson }}
+          {{- $selector := dict "matchLabels" (include "distributed-systems.serviceLabels" $arguments | fromYaml) | toJson }}
           {{- if eq $.Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -58,6 +59,9 @@ spec:
                 topologyKey: {{ . }}
                 labelSelector: {{ $selector }}
             {{- end }}
+      {{- with $.Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       {{- with $.Values.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}
@@ -77,7 +81,7 @@ spec:
           image: {{ $.Values.image.registry }}/{{ .command }}:{{ $.Values.image.tag }}
           imagePullPolicy: {{ ternary "Never" "IfNotPresent" (eq $.Values.image.registry "localhost") }}
           args:
-            {{- include "chart.args" $arguments | trim | nindent 12 }}
+            {{- include "distributed-systems.args" $arguments | trim | nindent 12 }}
           {{- if .credentialsSecret }}
           env:
             - name: POD_NAME
@@ -100,7 +104,7 @@ spec:
                   - sh
                   - -c
                   - |
-                    {{- include "chart.preStop" $arguments | nindent 20 }}
+                    {{- include "distributed-systems.preStop" $arguments | nindent 20 }}
           {{- end }}
           ports:
             - {name: https, containerPort: 8000}
@@ -110,11 +114,13 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 450
+            terminationGracePeriodSeconds: 30
           livenessProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 30
           # A failover makes all nodes unready for a moment, which must not empty the Service.
           readinessProbe:
             httpGet: {path: /readyz, port: https, scheme: HTTPS}

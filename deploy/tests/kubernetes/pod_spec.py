@@ -4,7 +4,8 @@ import base64
 import re
 
 PROBE_KINDS = ("startupProbe", "readinessProbe", "livenessProbe")
-PROBE_FIELDS = "httpGet periodSeconds timeoutSeconds successThreshold failureThreshold"
+PROBE_FIELDS = """httpGet periodSeconds timeoutSeconds successThreshold failureThreshold
+    terminationGracePeriodSeconds"""
 SECURITY_FIELDS = "runAsUser runAsGroup runAsNonRoot seccompProfile"
 # For each path in the specification, the fields that the stand-in or the control plane implements.
 SUPPORTED_FIELDS = {

@@ -231,7 +231,9 @@ class PodWorker:
         start = time.monotonic()
 
         def remaining():  # A second deletion can shorten the grace period.
-            default = self.spec["terminationGracePeriodSeconds"]
+            key = "terminationGracePeriodSeconds"
+            probe = "livenessProbe" if self.container_status["started"] else "startupProbe"
+            default = self.container.get(probe, {}).get(key, self.spec[key])
             period = self.pod["metadata"].get("deletionGracePeriodSeconds", default)
             return start + period - time.monotonic()
 
