@@ -353,11 +353,12 @@ class NodeService:
         )
 
     def _describe_first_catch_up(self) -> str | None:
-        """Return how much of what it missed before its start this node still lacks, or None.
+        """Describe the partitions that have not caught up since the node's start, or return None.
 
         A rollout stops the next node once this one is ready, and a partition then stalls until this
-        replica is current. Later catch-ups do not count, because they can affect all nodes at once.
-        A node with an impaired disk may never catch up, but must let consumers free its space.
+        replica is current. Later catch-ups do not count, because they can affect all nodes
+        simultaneously. A node with an impaired disk may never catch up, but must let consumers free
+        its space.
         """
         node, core = self._node, self._node.replicator
         if self._has_caught_up or node.disk.problem:
