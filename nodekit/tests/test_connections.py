@@ -381,7 +381,7 @@ async def test_node_reports_that_it_has_reached_itself(
     async with Peer("one").serving() as one:
         one.links.connect({"two": one.url.replace("localhost", host)})
         await wait_until(lambda: one.rejections)
-        reason = f"this node has reached itself at this address: {hint}check --peers"
+        reason = f"This is the node itself: {hint}check --peers"
         assert one.rejections[0] == ("two", reason)
         assert not one.up
 

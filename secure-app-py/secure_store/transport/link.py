@@ -42,7 +42,12 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError, classify
+from secure_store.vendor.nodekit.peers.handshake import (
+    OUTDATED_PEER,
+    SELF_CONNECTION,
+    OutdatedPeerError,
+    classify,
+)
 from secure_store.vendor.nodekit.peers.resolver import new_session
 
 log = logging.getLogger(__name__)
@@ -65,7 +70,7 @@ class LinkRejection(StrEnum):
     """The rejections that a dialing node reacts to. The values are part of the peer protocol."""
 
     NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the certificate.
-    SELF_CONNECTION = "This is the node itself"
+    SELF_CONNECTION = SELF_CONNECTION
     FULL = DISK_FULL
     SLOW = DISK_SLOW
 
