@@ -90,6 +90,7 @@ class Cluster:
         while True:
             write_id, sent_at = session.next_id(), time.time()
             request = Request("POST", f"{path}?write_id={write_id}", _ONCE, body)
+            request.is_cancelable = self.router.can_cancel
             row = await self._send_to_home(key, request, limits)
             if row.definite is not False:
                 break
@@ -259,6 +260,7 @@ class Cluster:
         session = take_session()
         write_id, sent_at = session.next_id(), time.time()
         request.target += f"?write_id={write_id}"
+        request.is_cancelable = self.router.can_cancel
         result, served_by = await self._deliver(request, limits)
         rows = _rows_by_key(keys, result)
         if any(row.definite is False for row in rows.values()):

@@ -39,8 +39,13 @@ class _Member(msgspec.Struct):
     serving: bool
 
 
+class _Backups(msgspec.Struct, frozen=True):
+    view: int = 0  # 0 while the cluster keeps no backups.
+
+
 class _MemberList(msgspec.Struct):
     members: list[_Member]
+    backups: _Backups = _Backups()
 
 
 _decode_members = msgspec.json.Decoder(_MemberList).decode
@@ -51,6 +56,7 @@ class HomeRouter:
 
     Attributes:
         refresh_at_s: When the member list should be fetched again, on the transport's clock.
+        can_cancel: Whether the cluster kept backups at the last refresh, which `POST /cancel` requires.
     """
 
     def __init__(self, group: NodeGroup, *, is_enabled: bool) -> None:
@@ -60,6 +66,7 @@ class HomeRouter:
         self._urls: dict[str, str] = {}  # Member name -> URL at which this client reaches it.
         self._avoid_until_s: dict[str, float] = {}  # By URL.
         self.refresh_at_s = -math.inf
+        self.can_cancel = False
         self._is_enabled = is_enabled
 
     def home(self, key: str) -> str:
@@ -118,7 +125,8 @@ class HomeRouter:
     async def _refresh(self) -> None:
         try:
             response = await self._get("/members", None)
-            members = _decode_members(response.body).members
+            member_list = _decode_members(response.body)
+            members, self.can_cancel = member_list.members, member_list.backups.view > 0
             urls = await self._find_urls(members) if self._is_enabled else {}
         except (NodeError, msgspec.MsgspecError, UnicodeError) as error:
             log.debug("cannot fetch the member list: %s", error)

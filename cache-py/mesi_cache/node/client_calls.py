@@ -30,6 +30,7 @@ from mesi_cache.vendor.nodekit.observability.metrics import Latency
 from mesi_cache.vendor.nodekit.observability.request_log import log_limit
 
 MAX_CALLS = 20_000  # Client requests in flight.
+MAX_ARRIVALS = 128  # Single calls in one step. A longer step would delay the first of them.
 IDEMPOTENT_WRITE_TIMEOUT_S = 4.5
 # An idempotency key is claimed by writing a reserved key with this prefix.
 CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
@@ -70,6 +71,10 @@ class ClientCalls:
         self._memory = memory
         self._metrics = metrics
         self._non_member_reason = non_member_reason
+        # The single calls that wait for the next step. That step is scheduled if there are any.
+        self._arrivals: list[tuple[_Call, Listener]] = []
+        # Whether the last such step had several calls, whose clients may now send the next ones.
+        self._expects_several = False
 
     def lookup(self, key: str) -> Found | None:
         """Return a cache hit for `key`, or None if the read must go through `begin`."""
@@ -96,18 +101,41 @@ class ClientCalls:
         listener: Listener,
         write_id: WriteId | None = None,
     ) -> None:
-        """Start a read or write, and report its response to `listener`."""
-        executor = self._executor
-        step = executor.step()
-        reason = self._rejection_reason(1) or (
-            operation is not None
-            and self._write_rejection_reason(key, operation, write_id, step.now_ms)
-        )
-        if reason:
-            listener.set_result(Unavailable(True, reason))
-            return
-        executor.calls[self._cache.submit(step, key, operation, None, write_id)] = listener
+        """Start a read or write, and report its response to `listener`.
+
+        A lone call starts immediately. Concurrent calls wait until the next iteration of the event
+        loop, so that they share one step, one log write and one message to each backup.
+        """
+        arrivals = self._arrivals
+        arrivals.append(((key, operation, None, write_id), listener))
+        is_alone = not (self._executor.calls or self._expects_several)
+        if is_alone or len(arrivals) >= MAX_ARRIVALS:
+            self._start_arrivals()
+        elif len(arrivals) == 1:
+            asyncio.get_running_loop().call_soon(self._start_arrivals)
+
+    def _start_arrivals(self) -> None:
+        if arrivals := self._arrivals:
+            self._arrivals, self._expects_several = [], len(arrivals) > 1
+            self._start(arrivals)
+
+    def _start(self, calls: Sequence[tuple[_Call, Listener]]) -> None:
+        """Submit all calls in one step, so that each home receives them in one frame."""
+        executor, rejected = self._executor, []
+        step, common_reason = executor.step(), self._rejection_reason(len(calls))
+        for (key, operation, idempotency_key, write_id), listener in calls:
+            if reason := common_reason or (
+                operation is not None
+                and self._write_rejection_reason(key, operation, write_id, step.now_ms)
+            ):
+                rejected.append((listener, reason))
+            else:
+                token = self._cache.submit(step, key, operation, idempotency_key, write_id)
+                executor.calls[token] = listener
         executor.execute(step)
+        for listener, reason in rejected:  # A listener may start another call, so this comes last.
+            if not listener.done():
+                listener.set_result(Unavailable(True, reason))
 
     async def read(self, key: str) -> Found | Missing | Unavailable:
         """Read `key`, from its home if necessary."""
@@ -219,25 +247,11 @@ class ClientCalls:
         return await future
 
     async def _submit_many(self, calls: Sequence[_Call]) -> list[Response]:
-        """Submit all calls in one step, so that each home receives them in one frame."""
         if not calls:
             return []
-        reason = self._rejection_reason(len(calls))
-        if reason is not None:
-            return [Unavailable(True, reason)] * len(calls)
-        executor, loop = self._executor, asyncio.get_running_loop()
-        step, futures = executor.step(), list[asyncio.Future[Response]]()
-        for key, operation, idempotency_key, write_id in calls:
-            future: asyncio.Future[Response] = loop.create_future()
-            if operation is not None and (
-                reason := self._write_rejection_reason(key, operation, write_id, step.now_ms)
-            ):
-                future.set_result(Unavailable(True, reason))
-            else:
-                token = self._cache.submit(step, key, operation, idempotency_key, write_id)
-                executor.calls[token] = future
-            futures.append(future)
-        executor.execute(step)
+        self._start_arrivals()  # Calls start in the order of their arrival.
+        futures: list[asyncio.Future[Response]] = [asyncio.Future() for _ in calls]
+        self._start(list(zip(calls, futures, strict=True)))
         return [await future for future in futures]
 
     def watch(self, key: str) -> asyncio.Future[None]:
