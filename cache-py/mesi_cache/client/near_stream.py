@@ -24,6 +24,7 @@ from mesi_cache.vendor.nodekit.client.messages import Request, Safety, build_tar
 from mesi_cache.vendor.nodekit.client.nodes import Node
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.client.transport.connecting import open_connection
+from mesi_cache.vendor.nodekit.client.transport.receiver import Receiver
 from mesi_cache.vendor.nodekit.peers.frames import OutgoingStream
 
 CONNECT_TIMEOUT_S = 3.0
@@ -42,6 +43,10 @@ _STATUS_HINTS = {
 }
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[ToBorrower]).decode
+
+
+class _Frames(OutgoingStream, Receiver):
+    """A stream of frames that reads into the clients' shared buffer."""
 
 
 class NearStream:
@@ -163,7 +168,7 @@ async def _connect(home: str, nodes: Sequence[Node]) -> OutgoingStream:
 
 async def _upgrade(node: Node, request: Request) -> tuple[OutgoingStream, str]:
     """Return a new connection and the status of its upgrade. It is open only with status 101."""
-    frames, status = await open_connection(node, partial(OutgoingStream, MAX_NODE_FRAME_BYTES)), ""
+    frames, status = await open_connection(node, partial(_Frames, MAX_NODE_FRAME_BYTES)), ""
     try:
         if frames.transport is not None:
             frames.transport.write(node.encode_head(request, node.token.get()) + b"\r\n")

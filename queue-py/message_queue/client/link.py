@@ -40,6 +40,7 @@ from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Node
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.transport.connecting import open_connection
+from message_queue.vendor.nodekit.client.transport.receiver import Receiver
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,6 @@ DEAD_AFTER_S = 10.0
 MAX_FRAME_ITEMS = 500
 MAX_FRAME_BYTES = 512 * 1024
 MAX_INCOMING_FRAME_BYTES = 64 << 20
-READ_BUFFER_BYTES = 128 * 1024
 DISCONNECT_TIMEOUT_S = 1.0
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _GREETING_BYTES = len(b"HTTP/1.1 101")
@@ -100,7 +100,7 @@ class LinkListener(Protocol):
         """Handle a link that was lost, became late or recovered, or has reported new owners."""
 
 
-class Link(asyncio.BufferedProtocol):
+class Link(Receiver):
     """A WebSocket connection to `/stream`. Create it with `open`.
 
     The node's first item completes the opening, and sets `address`, `owners` and `max_frame_bytes`.
@@ -141,7 +141,6 @@ class Link(asyncio.BufferedProtocol):
         self._batched: list[bytes | PendingRequest] = []
         self._credited: dict[int, None] = {}
         """An ordered set of the `cid` of each subscription that has credit to send."""
-        self._read_buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         self._fragments: list[bytes] = []
         self._flush_scheduler = listener.flush_scheduler
         self._is_sequential = False
@@ -292,24 +291,13 @@ class Link(asyncio.BufferedProtocol):
         self._protocol.send_request(request)
         self._write()
 
-    def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the buffer for the next read.
-
-        Without it, asyncio allocates 256 KiB for every read, which takes three more system calls.
-        """
-        return self._read_buffer
-
-    def buffer_updated(self, nbytes: int) -> None:
-        """Handle the bytes that were read into the buffer."""
-        self.data_received(bytes(self._read_buffer[:nbytes]))
-
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse incoming bytes, and dispatch the frames that they complete."""
         if self.is_lost:
             return
         if len(self._greeting) < _GREETING_BYTES:
             self._greeting = (self._greeting + data)[:_GREETING_BYTES]
-        self._protocol.receive_data(data)
+        self._protocol.receive_data(bytes(data))
         events = self._protocol.events_received()
         # The node's own pings do not prove that it receives what this client sends.
         if not (events and all(map(_is_ping, events))):
