@@ -13,6 +13,7 @@ from random import Random
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from nodekit.config.settings import ConfigError
 from nodekit.lifecycle import record
@@ -154,6 +155,17 @@ async def test_second_process_is_refused_while_the_first_is_linked(tmp_path: Pat
     clone = load(shutil.copytree(tmp_path / "a", tmp_path / "clone"), "a")
     await exchange([clone, peer, original])
     assert (clone.state, original.state) == (State.REFUSED, State.SERVING)
+
+
+async def test_linked_peer_can_outdate_a_serving_node_with_only_a_sighting(tmp_path: Path) -> None:
+    node, peer, _ = await run_cluster(tmp_path, 1)
+    report = peer.report("a")
+    node.observe(report)
+    node.observe(replace(report, position=2))
+    assert node.state is State.SERVING
+    later = Sighting("another directory", report.sightings["a"].run + 1, 9)
+    node.observe(replace(report, sightings={"a": later}))
+    assert node.condition is Condition.OUTDATED
 
 
 async def test_accepted_loss_makes_an_old_copy_current(tmp_path: Path) -> None:

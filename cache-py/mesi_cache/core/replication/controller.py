@@ -154,6 +154,8 @@ class Replication:
         self._relays: dict[str, str] = {}  # Peer without a direct link -> the member in between.
         self._backoff = ProposalBackoff(settings.resend_ms)  # Each view starts a new one.
         self._heartbeat_at_ms = 0.0  # When a heartbeat is due even if the status is unchanged.
+        # Whether the last `advance` found all links up, and no reason for another view.
+        self._is_steady = False
         self.next_tick_ms = NEVER
 
     def _new_copy(self) -> KeyCopy:
@@ -424,6 +426,7 @@ class Replication:
         """Handle any other message. `is_direct` is false if it came through a relay."""
         if message.members_version != self._members.version or not self.is_running:
             return
+        is_renewal = is_direct and self._only_renews_lease(source, message, step.now_ms)
         self.detector.note_running(step.now_ms)
         self.detector.note_contact(source, step.now_ms)
         match message:
@@ -440,7 +443,25 @@ class Replication:
                     self._on_copy_message(step, source, message)
             case _:
                 pass
-        self.advance(step)
+        if is_renewal:
+            self._grant_leases(step)
+        else:
+            self.advance(step)
+
+    def _only_renews_lease(
+        self, source: str, message: AnyReplicationMessage, now_ms: float
+    ) -> bool:
+        """Return whether `message` can affect nothing but the leases.
+
+        Most messages between idle members are of this kind. `advance` examines all peers, so
+        running it for each of them would make a member's idle work quadratic in their number.
+        """
+        if not (self._is_steady and self.detector.is_full_mesh(now_ms)):
+            return False
+        if isinstance(message, Heartbeat):
+            previous = self.detector.heartbeats[source]
+            return previous == replace(message, sent_ms=previous.sent_ms)
+        return isinstance(message, LeaseGrant)
 
     def _on_heartbeat(
         self, step: Step, source: str, epoch: int, heartbeat: Heartbeat, *, is_direct: bool
@@ -563,7 +584,7 @@ class Replication:
         """Do whatever the latest messages or the passage of time make possible."""
         if not self.is_running:
             return
-        now_ms = step.now_ms
+        now_ms, self._is_steady = step.now_ms, False
         self.detector.note_running(now_ms)
         if self.view.number:
             self._relays = self.detector.relays(now_ms)
@@ -571,11 +592,9 @@ class Replication:
                 not self._settings.syncs_writes and self.detector.is_fully_connected(now_ms)
             )
             self._advance_stage(step)
-        is_granting = self._may_vote() and not self._lender.is_recalling
         if self._is_active:
             self._send_heartbeats(step)
-        if is_granting:
-            self.leases.grant(step, is_term_durable=self.agreement.saved_term >= self.view.term)
+        is_granting = self._grant_leases(step)
         if not self._is_active:
             self.next_tick_ms = NEVER
             return
@@ -592,6 +611,12 @@ class Replication:
             self.leases.next_tick_ms() if is_granting else NEVER,
             propose_at_ms,
         )
+
+    def _grant_leases(self, step: Step) -> bool:
+        """Grant the requested leases if this member may do so, and return whether it may."""
+        if is_granting := self._may_vote() and not self._lender.is_recalling:
+            self.leases.grant(step, is_term_durable=self.agreement.saved_term >= self.view.term)
+        return is_granting
 
     def _check_for_missed_views(self, now_ms: float) -> None:
         """Start to serve in view 0 once the peers have reported that they are in view 0 too.
@@ -654,6 +679,7 @@ class Replication:
         statuses = self._statuses(step.now_ms)
         if self.successor is None and is_stable(self._members, self.view, statuses):
             self._backoff.cancel()
+            self._is_steady = self.detector.is_full_mesh(step.now_ms)
             return NEVER
         view = None
         if self._may_vote():

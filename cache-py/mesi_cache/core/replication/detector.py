@@ -76,7 +76,7 @@ class FailureDetector:
     def _oldest_contact_ms(self) -> float:
         return min(self._contact_ms.values(), default=float("inf"))
 
-    def _is_full_mesh(self, now_ms: float) -> bool:
+    def is_full_mesh(self, now_ms: float) -> bool:
         """Return whether every peer is in contact, and reports a direct link from every member."""
         cutoff_ms = now_ms - MISSED_HEARTBEATS * self.interval_ms
         return not self._partly_connected and self._oldest_contact_ms() > cutoff_ms
@@ -121,7 +121,7 @@ class FailureDetector:
 
     def is_fully_connected(self, now_ms: float) -> bool:
         """Return whether all live members have direct links to each other."""
-        if self._is_full_mesh(now_ms):
+        if self.is_full_mesh(now_ms):
             return True
         heartbeats = self.live_heartbeats(now_ms)
         members = {*heartbeats, self._me}
@@ -129,7 +129,7 @@ class FailureDetector:
 
     def relays(self, now_ms: float) -> dict[str, str]:
         """Return a relay for each peer that this member can reach only through a third one."""
-        if self._is_full_mesh(now_ms):
+        if self.is_full_mesh(now_ms):
             return {}
         heartbeats = self.live_heartbeats(now_ms, MISSED_HEARTBEATS * self.interval_ms)
         neighbors = [peer for peer in sorted(heartbeats) if self._me in heartbeats[peer].direct]
