@@ -19,7 +19,7 @@ from mesi_cache.core.records import (
     Operation,
     WriteId,
 )
-from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
+from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.executor import STOPPING, StepExecutor
@@ -121,18 +121,21 @@ class ClientCalls:
 
     def _start(self, calls: Sequence[tuple[_Call, Listener]]) -> None:
         """Submit all calls in one step, so that each home receives them in one frame."""
-        executor, rejected = self._executor, []
-        step, common_reason = executor.step(), self._rejection_reason(len(calls))
-        for (key, operation, idempotency_key, write_id), listener in calls:
-            if reason := common_reason or (
-                operation is not None
-                and self._write_rejection_reason(key, operation, write_id, step.now_ms)
-            ):
-                rejected.append((listener, reason))
-            else:
-                token = self._cache.submit(step, key, operation, idempotency_key, write_id)
-                executor.calls[token] = listener
-        executor.execute(step)
+        rejected: list[tuple[Listener, str]] = []
+
+        def submit(step: Step) -> None:
+            common_reason = self._rejection_reason(len(calls))
+            for (key, operation, idempotency_key, write_id), listener in calls:
+                if reason := common_reason or (
+                    operation is not None
+                    and self._write_rejection_reason(key, operation, write_id, step.now_ms)
+                ):
+                    rejected.append((listener, reason))
+                else:
+                    token = self._cache.submit(step, key, operation, idempotency_key, write_id)
+                    self._executor.calls[token] = listener
+
+        self._executor.run(submit)
         for listener, reason in rejected:  # A listener may start another call, so this comes last.
             if not listener.done():
                 listener.set_result(Unavailable(True, reason))
