@@ -56,7 +56,7 @@ class HomeRouter:
 
     Attributes:
         refresh_at_s: When the member list should be fetched again, on the transport's clock.
-        can_cancel: Whether the cluster kept backups at the last refresh, which `POST /cancel` requires.
+        can_cancel: Whether the cluster had backups at the last refresh. `POST /cancel` needs them.
     """
 
     def __init__(self, group: NodeGroup, *, is_enabled: bool) -> None:
