@@ -40,7 +40,7 @@ _MODULE_BY_NAME = {
     "CacheError": "errors",
     "CacheNode": "embedded",
     "CacheUnavailable": "errors",
-    "ConfigError": "config",
+    "ConfigError": "vendor.nodekit.config.errors",
     "Entry": "errors",
     "KeyReused": "errors",
     "ListingUnsupportedError": "errors",
@@ -80,3 +80,7 @@ def __getattr__(name: str) -> object:
     if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

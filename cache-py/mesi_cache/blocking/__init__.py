@@ -15,10 +15,11 @@ its own node or connections on first use, so a server can import the program bef
 workers. They are closed when the interpreter exits.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from mesi_cache.blocking.client import CacheClient
 from mesi_cache.blocking.memoized import Memoized
-from mesi_cache.blocking.node import CacheNode
-from mesi_cache.config import ConfigError
 from mesi_cache.errors import (
     CacheError,
     CacheUnavailable,
@@ -34,6 +35,7 @@ from mesi_cache.errors import (
     WrongService,
 )
 from mesi_cache.serializers import PickleSerializer, Serializer
+from mesi_cache.vendor.nodekit.config.errors import ConfigError
 
 __all__ = [
     "CacheClient",
@@ -55,3 +57,16 @@ __all__ = [
     "VersionMismatch",
     "WrongService",
 ]
+
+if TYPE_CHECKING:
+    from mesi_cache.blocking.node import CacheNode
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import `CacheNode` on first use, so that a client does not load the server."""
+        if name == "CacheNode":
+            return import_module(f"{__name__}.node").CacheNode
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

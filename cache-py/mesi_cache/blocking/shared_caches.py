@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.client import CacheClient
-from mesi_cache.blocking.node import CacheNode
 from mesi_cache.blocking.outage_guard import OutageGuard
 
 
@@ -34,6 +33,8 @@ def get_node(
         raise ValueError("an embedded cache needs a location with one address for each process")
     shared = _nodes.get(frozenset(addresses))
     if shared is None:
+        from mesi_cache.blocking.node import CacheNode  # `ClientCache` loads no server code.
+
         node = CacheNode(addresses, **defaults, **arguments)
         shared = _nodes.setdefault(
             frozenset(addresses), SharedCache(arguments, node, OutageGuard(node))

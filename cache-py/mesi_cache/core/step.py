@@ -1,13 +1,17 @@
 """The output of the core: log entries, messages, responses and other effects."""
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
-from mesi_cache.core.membership.members import Members
-from mesi_cache.core.messages import Message, PageRequest, PageResponse, RecordRequest
-from mesi_cache.core.near.messages import ToBorrower
 from mesi_cache.core.records import LogEntry, Outcome
-from mesi_cache.core.replication.messages import CopyPage, CopyRequest
-from mesi_cache.core.replication.state import ViewState
+
+if TYPE_CHECKING:  # Clients import the responses, and need none of the messages between nodes.
+    from mesi_cache.core.membership.members import Members
+    from mesi_cache.core.messages import Message, PageRequest, PageResponse, RecordRequest
+    from mesi_cache.core.near.messages import ToBorrower
+    from mesi_cache.core.replication.messages import CopyPage, CopyRequest
+    from mesi_cache.core.replication.state import ViewState
 
 NEVER = float("inf")  # The time of a deadline or timer that is not set.
 
