@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from ..formats import encoding
 from .addresses import Address
@@ -36,6 +36,11 @@ Field = dataclasses.Field[Any]
 _RawValue = tuple[str, str]  # A flag or an environment variable, and its text.
 T = TypeVar("T")
 C = TypeVar("C")
+
+Right = Literal["read", "send", "receive", "write", "admin"]
+"""What an entry of `--tokens_file` permits."""
+COMMON_RIGHTS: tuple[Right, ...] = ("read", "write", "admin")
+"""The rights that every service has."""
 
 HELP = "help"
 MAX_NAME_BYTES = 256

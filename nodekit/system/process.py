@@ -53,8 +53,10 @@ def run_script(package: str) -> int:
     script, *arguments = sys.argv
     remedies.launcher = (sys.executable, script)
     if arguments and arguments[0][:1].isalpha():  # A flag may also begin with a typographic dash.
+        commands = import_module(f"{package}.cli.main").main
+        gc.freeze()  # `Program.invoke` explains this, and does it for the other entry points.
         # This call exits. Wildcards belong to key patterns, so click must not expand them.
-        import_module(f"{package}.cli.main").main(prog_name=program, windows_expand_args=False)
+        commands(prog_name=program, windows_expand_args=False)
     code: int = import_module(f"{package}.server").main(arguments)
     if code == 0 and {"--help", "-h"} & {*arguments}:
         with suppress(BrokenPipeError):

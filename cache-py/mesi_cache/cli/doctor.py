@@ -8,25 +8,20 @@ from pathlib import Path
 import click
 
 from mesi_cache.vendor.nodekit.cli import commands
-from mesi_cache.vendor.nodekit.lifecycle.doctor import (
-    data_dir_option,
-    doctor_options,
-    run_doctor,
-)
 
 
 def add_to(group: commands.Program) -> None:
     """Add `doctor` to the command group."""
 
     @group.command("doctor", short_help="Inspect, prepare or salvage a data directory.")
-    @data_dir_option(group)
+    @commands.data_dir_option(group)
     @click.option(
         "--store",
         envvar=group.cluster.variable("store"),
         show_envvar=True,
         help="The node's --store, if its SQLite file has moved since the last start.",
     )
-    @doctor_options
+    @commands.doctor_options
     def _doctor(
         data_dir: Path, store: str | None, prepare: str | None, accept_data_loss: bool
     ) -> None:
@@ -36,6 +31,7 @@ def add_to(group: commands.Program) -> None:
         """
         # The other subcommands should not wait for the storage modules to load.
         from mesi_cache.storage.integrity.examination import examine, salvage_directory
+        from mesi_cache.vendor.nodekit.lifecycle.doctor import run_doctor
 
         sys.exit(
             run_doctor(

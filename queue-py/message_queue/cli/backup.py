@@ -1,4 +1,7 @@
-"""The `backup` and `restore` subcommands."""
+"""The `backup` and `restore` subcommands.
+
+Each function imports the record types itself, so that the other subcommands do not load them.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 import msgspec
 
-from message_queue.cli.backup_file import BackupWriter, Contents, InvalidBackupError, read_records
-from message_queue.cli.backup_pages import PageMerger
 from message_queue.cli.backup_streams import (
     STANDARD_STREAM,
     is_pipe,
@@ -25,11 +26,13 @@ from message_queue.cli.backup_streams import (
     open_source,
 )
 from message_queue.cli.program import connection_options, main
-from message_queue.core.backup_records import BackupPage, BackupRecord, MessageRecord
-from message_queue.core.operations import MAX_BATCH
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
+
+if TYPE_CHECKING:
+    from message_queue.cli.backup_file import Contents
+    from message_queue.core.backup_records import BackupRecord
 
 MAX_REQUEST_BYTES: Final = 1 << 20
 MAX_HELD_BYTES: Final = 32 << 20
@@ -88,6 +91,10 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
     command runs, and it appears only when it is complete. If FILE is -, the backup is written to
     standard output.
     """
+    from message_queue.cli.backup_file import BackupWriter
+    from message_queue.cli.backup_pages import PageMerger
+    from message_queue.core.backup_records import BackupPage
+
     if not is_pipe(file) and Path(file).exists() and not (force and Path(file).is_file()):
         commands.fail(f"{file} exists: choose another name, or replace a file with --force", 1)
 
@@ -143,6 +150,9 @@ def restore(
     The whole file is checked first. Its settings and subscriptions replace existing ones with the
     same names. The messages get new IDs. If FILE is -, the backup is read from standard input.
     """
+    from message_queue.cli.backup_file import InvalidBackupError
+    from message_queue.core.backup_records import MessageRecord
+
     name = "standard input" if file == STANDARD_STREAM else file
 
     async def load(source: BinaryIO, contents: Contents) -> int:
@@ -197,6 +207,8 @@ def _run_number(random_part: int, contents: Contents) -> int:
 
 
 def _check(source: BinaryIO) -> Contents:
+    from message_queue.cli.backup_file import Contents, read_records
+
     contents, size = Contents(), source.seek(0, os.SEEK_END)
     records = read_records(source, contents)
     for record, _ in progress.track("Checking", records, size, lambda r: r[1]):
@@ -206,6 +218,10 @@ def _check(source: BinaryIO) -> Contents:
 
 def _batches(source: BinaryIO, has_pending: bool) -> Iterator[list[BackupRecord]]:
     """Split a backup into requests. Messages that were pending in a topic come last."""
+    from message_queue.cli.backup_file import read_records
+    from message_queue.core.backup_records import MessageRecord
+    from message_queue.core.operations import MAX_BATCH
+
     batch: list[BackupRecord] = []
     batch_bytes = declarations = 0
     for wants_pending in (False, True) if has_pending else (False,):

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from message_queue.cli.program import main
-from message_queue.vendor.nodekit.lifecycle.doctor import data_dir_option, doctor_options
+from message_queue.vendor.nodekit.cli.commands import data_dir_option, doctor_options
 
 
 @main.command()

@@ -23,8 +23,8 @@ from message_queue.client import (
 from message_queue.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
+from message_queue.vendor.nodekit.config.settings import Right
 from message_queue.vendor.nodekit.deployment import init_command
-from message_queue.vendor.nodekit.http.auth import Right
 from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
 POLL_INTERVAL_S = 0.2

@@ -7,8 +7,7 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Final
 
-from message_queue.core.operations import MAX_REASON_CHARS
-
+MAX_REASON_CHARS: Final = 200  # A node stores no more of a reason.
 _STANDARD_LIBRARY: Final = PurePath(traceback.__file__).parent
 _CLIENTS: Final = ("lock_manager", "message_queue", "mesi_cache", "secure_store")
 """The packages that are libraries even if a program imports them from a checkout."""

@@ -1,4 +1,7 @@
-"""Output and access to a node's files, shared by the admin commands."""
+"""Output and access to a node's files, shared by the admin commands.
+
+The client commands also import this module, so it imports the node's modules only in functions.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
 from secure_store.cli.parsing import option_group
-from secure_store.config import TOKEN_VARIABLE as TOKEN_VARIABLE
-from secure_store.config import ConfigError, valid_name
-from secure_store.storage.keyring import Keyring, open_keyring
+from secure_store.vendor.nodekit.config.errors import ConfigError
+
+if TYPE_CHECKING:
+    from secure_store.storage.keyring import Keyring
 
 T = TypeVar("T")
 
+TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable
 SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the variable
 
 
@@ -61,6 +66,8 @@ class NodeOptions:
 
     def resolve_data_dir(self) -> Path:
         """Return `--data_dir`, or the default directory for `--id`."""
+        from secure_store.config import valid_name
+
         if self.data_dir is not None:
             return expand_path(self.data_dir)
         if self.id is None:
@@ -77,6 +84,8 @@ class NodeOptions:
 
     def open(self) -> tuple[Path, Keyring]:
         """Return the data directory and its keyring, without modifying any file."""
+        from secure_store.storage.keyring import open_keyring
+
         data_dir = self.resolve_data_dir()
         keyring_path = data_dir / "keyring.json"
         if not keyring_path.exists():

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from secure_store.cli import dev_credentials, remote
+from secure_store.cli import remote
 from secure_store.cli.common import TOKEN_VARIABLE
+from secure_store.cli.remote import DEFAULT_CERT
 from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
-from secure_store.config import DEFAULT_CERT, ConfigError
 from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal
+from secure_store.vendor.nodekit.config.errors import ConfigError
 
 T = TypeVar("T")
 
@@ -20,6 +21,12 @@ DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public, and accepted only on loop
 
 def _client_environment(directory: Path) -> dict[str, str]:
     return {remote.CERT_VARIABLE: str(directory / DEFAULT_CERT), TOKEN_VARIABLE: DEMO_TOKEN}
+
+
+def _prepare_container_node(directory: Path, flags: Sequence[str]) -> dev_cluster.ContainerNode:
+    from secure_store.cli import dev_credentials  # Client commands do not load cryptography.
+
+    return dev_credentials.prepare_container_node(directory, flags)
 
 
 main = commands.create_program(
@@ -31,7 +38,7 @@ main = commands.create_program(
         count_range=(1, 2),
         scheme="https",
         variables=_client_environment,
-        container_node=dev_credentials.prepare_container_node,
+        container_node=_prepare_container_node,
     ),
     "A replicated key-value store for secrets.",
 )

@@ -22,14 +22,15 @@ from secure_store.cli.parsing import Decorator, option_group
 from secure_store.client import NewToken, SecureClient, SecureError
 from secure_store.client.secure_client import parse_node_urls
 from secure_store.client.trust import Trust, TrustError, trust_from_environment
-from secure_store.config import DEFAULT_CERT, ConfigError
 from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
+from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
 
 T = TypeVar("T")
 
 DEFAULT_URL = "https://127.0.0.1:8000"
 DEFAULT_TIMEOUT_S = 10.0
+DEFAULT_CERT = "server.crt"  # The file that a node creates if it is given no certificate.
 URL_VARIABLE = "SECURE_STORE_URL"
 CERT_VARIABLE = "SECURE_STORE_CERT"
 CA_VARIABLE = "SECURE_STORE_CA"

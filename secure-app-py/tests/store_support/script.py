@@ -14,6 +14,7 @@ def main(arguments: Sequence[str]) -> int:
     with (
         mock.patch.object(sys, "argv", ["main.py", *arguments]),
         mock.patch.object(remedies, "launcher", ()),
+        mock.patch("gc.freeze"),  # The garbage of earlier tests must remain collectable.
     ):
         try:
             return process.run_script("secure_store")

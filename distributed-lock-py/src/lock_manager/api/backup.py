@@ -27,7 +27,6 @@ from lock_manager.core.locks.commands import (
     Restore,
     RestoredHold,
 )
-from lock_manager.core.locks.snapshot import export_holds
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 # A restore is rejected if this node's clock is further behind the backup's creation time.
@@ -125,6 +124,9 @@ def is_intact(backup: Backup) -> bool:
 
 def encode_backup(snapshot: bytes) -> Iterator[bytes]:
     """Convert a snapshot of the state machine to a `Backup`, in small chunks of JSON."""
+    # The `backup` and `restore` commands import this module, and need no state machine.
+    from lock_manager.core.locks.snapshot import export_holds
+
     last_token, groups = export_holds(snapshot)
     digest = hashlib.sha256(b"%d" % last_token)
     yield b'{"format":1,"created_at":%s,' % _encode(_now())

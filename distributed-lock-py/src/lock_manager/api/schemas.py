@@ -5,7 +5,7 @@ Commands represent an omitted optional field as 0 or as an empty string.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -24,7 +24,9 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.errors import ApiError
-from lock_manager.vendor.nodekit.http.request import Request
+
+if TYPE_CHECKING:
+    from lock_manager.vendor.nodekit.http.request import Request
 
 MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256

@@ -1,28 +1,23 @@
-"""The subcommand that inspects, prepares and salvages a data directory."""
+"""The subcommand that inspects, prepares and salvages a data directory.
+
+Each function imports the storage modules itself, so that the other subcommands do not load them.
+"""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from lock_manager.api.backup import choose_token_floor
 from lock_manager.cli.program import main
-from lock_manager.storage import StoreError, directory
-from lock_manager.storage.identity import SERVICE
-from lock_manager.storage.integrity.inspection import REMOVED_REMEDY, inspect_store
-from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
-from lock_manager.storage.loading import startup_errors
 from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.config.settings import ConfigError
-from lock_manager.vendor.nodekit.lifecycle.doctor import (
-    Findings,
-    data_dir_option,
-    doctor_options,
-    run_doctor,
-)
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition
+
+if TYPE_CHECKING:
+    from lock_manager.vendor.nodekit.lifecycle.doctor import Findings
 
 _NOTHING_LEFT = (
     "No usable log is left. Put the files back, or start the node beside an intact majority. "
@@ -31,10 +26,14 @@ _NOTHING_LEFT = (
 
 
 @click.command(short_help="Inspect the data directory of a stopped node.")
-@data_dir_option(main)
-@doctor_options
+@commands.data_dir_option(main)
+@commands.doctor_options
 def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
     """Inspect the data directory of a stopped node. Exit with 0 if its data is intact."""
+    from lock_manager.storage import StoreError
+    from lock_manager.storage.identity import SERVICE
+    from lock_manager.vendor.nodekit.lifecycle.doctor import run_doctor
+
     try:
         exit_code = run_doctor(
             data_dir,
@@ -50,6 +49,11 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
 
 
 def _examine(path: Path) -> Findings:
+    from lock_manager.storage import directory
+    from lock_manager.storage.integrity.inspection import REMOVED_REMEDY, inspect_store
+    from lock_manager.storage.integrity.salvage import plan_salvage
+    from lock_manager.vendor.nodekit.lifecycle.doctor import Findings
+
     if directory.has_staged_store(path):
         raise ConfigError(f"{path} has a store that is being moved into place: start the node once")
     inspection, member, *_, is_removed = inspect_store(path, reads_copy=True)
@@ -67,6 +71,10 @@ def _examine(path: Path) -> Findings:
 
 
 def _salvage(path: Path) -> str:
+    from lock_manager.api.backup import choose_token_floor
+    from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
+    from lock_manager.storage.loading import startup_errors
+
     if (salvage := plan_salvage(path)) is None:
         raise ConfigError(_NOTHING_LEFT)
     token_floor = choose_token_floor(0, None)

@@ -15,7 +15,7 @@ from secure_store.cli.common import echo, expand_path, format_time, warn
 from secure_store.cli.parsing import Decorator
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, Written
-from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
 

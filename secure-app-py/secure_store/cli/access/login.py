@@ -19,7 +19,7 @@ from secure_store.cli.common import (
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, connection_options
 from secure_store.client import NewSecretId, NewToken, SecureClient
-from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
 
 ROLE_ID_VARIABLE = "SECURE_STORE_ROLE_ID"

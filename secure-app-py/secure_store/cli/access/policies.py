@@ -13,7 +13,6 @@ from secure_store.cli.client.values import read_file
 from secure_store.cli.common import echo
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
-from secure_store.config import ConfigError
 from secure_store.core.access.policy import (
     VERBS,
     Effect,
@@ -26,6 +25,7 @@ from secure_store.core.access.policy import (
     effective_rules,
     find_deciding_rule,
 )
+from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import strict_json
 
 policy_group = Group(

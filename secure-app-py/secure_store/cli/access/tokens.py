@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -25,12 +26,14 @@ from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path, format_ti
 from secure_store.cli.parsing import Group, option_group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.client import NewToken, SecureClient, Written
-from secure_store.config import ConfigError
 from secure_store.core.access.policy import PolicyError, check_role_name
 from secure_store.core.access.tokens import TOKEN_PREFIX, is_static
-from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
+from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
+
+if TYPE_CHECKING:
+    from secure_store.storage.static_access import StaticToken
 
 token_group = Group(
     "token",
@@ -257,6 +260,9 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
     This command generates a random token, adds its SHA-256 hash to FILE and prints the token once.
     FILE is created if it does not exist. Pass it to the nodes with --tokens_file.
     """
+    # The subcommands that contact a node start faster without its configuration and storage.
+    from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
+
     path = expand_path(file)
     try:
         for role in roles:

@@ -9,7 +9,7 @@ from secure_store.cli.client.folders import Secret
 from secure_store.cli.client.values import format_value
 from secure_store.cli.program import warn
 from secure_store.client.binary import decode_binary
-from secure_store.config import ConfigError
+from secure_store.vendor.nodekit.config.errors import ConfigError
 
 _VALID_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 

@@ -23,8 +23,8 @@ from secure_store.cli.program import (
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, Written
 from secure_store.client.binary import decode_binary, encode_binary
-from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.cli import commands, terminal
+from secure_store.vendor.nodekit.config.errors import ConfigError
 
 T = TypeVar("T")
 

@@ -16,11 +16,11 @@ from secure_store.cli.program import client_options, exit_on_error, run_or_exit,
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
 from secure_store.client.binary import decode_binary
-from secure_store.config import ConfigError
 from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
-from secure_store.core.keyspace.plan import MAX_TXN_OPS
 from secure_store.vendor.nodekit.cli import terminal
+from secure_store.vendor.nodekit.config.errors import ConfigError
 
+MAX_TXN_OPS = 1024  # A node rejects a transaction with more operations.
 _OP_INDEX = re.compile(r"ops\[(\d+)\]")
 
 
