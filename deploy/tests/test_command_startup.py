@@ -28,8 +28,8 @@ SERVER_MODULE = re.compile(
 SHARED_MODULES = {
     "lock_manager": "",
     "message_queue": "core.ids core.placement.ring",
-    "mesi_cache": "core.near.messages core.placement core.records core.step core.stored_form "
-    "vendor.nodekit.peers.frames",
+    "mesi_cache": "core.near.borrower core.near.messages core.placement core.records core.step "
+    "core.stored_form vendor.nodekit.peers.frames",
     "secure_store": "core.access.policy core.keyspace.internal_keys",
 }
 STATUS_MODULES = "vendor.nodekit.lifecycle.facts vendor.nodekit.lifecycle.safe_to_stop"

@@ -20,6 +20,7 @@ from mesi_cache.client.near_stream import NearStream
 from mesi_cache.client.process_exit import ExitWatch, can_run_background_thread
 from mesi_cache.client.routing import HomeRouter
 from mesi_cache.clock import now_ms
+from mesi_cache.core.near.borrower import Borrower
 from mesi_cache.core.step import Found
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.background import BackgroundLoop, Waiter, shared_loop
@@ -49,9 +50,6 @@ class NearCache:
         _caches.add(self)
 
     def _reset(self) -> None:
-        # A client without a near cache does not load the coherence protocol.
-        from mesi_cache.core.near.borrower import Borrower
-
         self._borrower = Borrower(self._capacity)
         self._background: BackgroundLoop | None = None  # None until the first key is borrowed.
         # Only the background loop changes the remaining fields. The dictionaries are by home.

@@ -6,11 +6,11 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from mesi_cache.clock import now_ms
+from mesi_cache.core.near.borrower import Borrower, HomeSession
 from mesi_cache.core.near.messages import (
     MAX_BATCH,
     MAX_LEASE_MS,
@@ -26,9 +26,6 @@ from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.client.transport.connecting import open_connection
 from mesi_cache.vendor.nodekit.client.transport.receiver import Receiver
 from mesi_cache.vendor.nodekit.peers.frames import OutgoingStream
-
-if TYPE_CHECKING:
-    from mesi_cache.core.near.borrower import Borrower
 
 CONNECT_TIMEOUT_S = 3.0
 SILENCE_TIMEOUT_MS = 2 * MAX_LEASE_MS
@@ -64,9 +61,6 @@ class NearStream:
     def __init__(
         self, borrower: Borrower, flush_all: Callable[[], None], on_stalled: Callable[[], None]
     ) -> None:
-        # A client without a near cache does not load the coherence protocol.
-        from mesi_cache.core.near.borrower import HomeSession
-
         self._borrower = borrower
         self._flush_all = flush_all
         self._on_stalled = on_stalled

@@ -16,6 +16,15 @@ if TYPE_CHECKING:  # Clients import the responses, and need none of the messages
 NEVER = float("inf")  # The time of a deadline or timer that is not set.
 
 
+def usable_ms(duration_ms: float) -> float:
+    """Return the part of a duration granted by another node that is safe to rely on.
+
+    The factor allows for 1% of clock drift. The fixed margin covers the time between reading the
+    clock and sending the response.
+    """
+    return 0.99 * duration_ms - 20.0
+
+
 class Found(msgspec.Struct, frozen=True):
     """The response to a read of an existing key. `hit` is true if no message was needed."""
 

@@ -15,7 +15,7 @@ from itertools import islice
 
 from mesi_cache.core import records
 from mesi_cache.core.cache.line import ClientCall, HomeRequest, Line, PendingWrite, Session
-from mesi_cache.core.cache.requester import Requester, usable_ms
+from mesi_cache.core.cache.requester import Requester
 from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.cache.table import MESI_LETTER, OWNING, PUTTING, READABLE, TABLE, Event, State
 from mesi_cache.core.messages import (
@@ -45,7 +45,7 @@ from mesi_cache.core.records import (
     WriteId,
     evaluate,
 )
-from mesi_cache.core.step import NEVER, Found, Step, Unavailable
+from mesi_cache.core.step import NEVER, Found, Step, Unavailable, usable_ms
 
 HOME_UNRESPONSIVE = "The key's home is not responding"
 MAX_RENEWALS_IN_FLIGHT = 8  # Per home. Responses to older renewals are ignored.

@@ -27,16 +27,16 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import ABSENT, Outcome, Record
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import NEVER, Found, Missing, Step, Transition, Unavailable, WriteResult
-
-
-def usable_ms(duration_ms: float) -> float:
-    """Return the part of a duration granted by another node that is safe to rely on.
-
-    The factor allows for 1% of clock drift. The fixed margin covers the time between reading the
-    clock and sending the response.
-    """
-    return 0.99 * duration_ms - 20.0
+from mesi_cache.core.step import (
+    NEVER,
+    Found,
+    Missing,
+    Step,
+    Transition,
+    Unavailable,
+    WriteResult,
+    usable_ms,
+)
 
 
 class Requester:

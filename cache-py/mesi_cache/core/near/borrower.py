@@ -15,7 +15,6 @@ of transferring the value twice.
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-from mesi_cache.core.cache.requester import usable_ms
 from mesi_cache.core.near.messages import (
     MAX_BATCH,
     MAX_COPY_BYTES,
@@ -28,7 +27,7 @@ from mesi_cache.core.near.messages import (
     ToBorrower,
     ToLender,
 )
-from mesi_cache.core.step import NEVER
+from mesi_cache.core.step import NEVER, usable_ms
 
 MAX_BYTES = 64 << 20
 MAX_HISTORY = 20_000  # The number of keys without a copy whose latest version is remembered.

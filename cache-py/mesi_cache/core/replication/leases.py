@@ -14,9 +14,8 @@ no longer cover a failover.
 
 from collections.abc import Sequence
 
-from mesi_cache.core.cache.requester import usable_ms
 from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
-from mesi_cache.core.step import NEVER, Step
+from mesi_cache.core.step import NEVER, Step, usable_ms
 
 
 class MemberLeases:
