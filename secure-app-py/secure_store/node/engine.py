@@ -47,7 +47,10 @@ from secure_store.core.replication.effects import (
 )
 from secure_store.core.replication.messages import (
     DISK_FULL,
+    Ack,
     Message,
+    PrimaryDurable,
+    Records,
     Role,
     SnapshotBegin,
     SnapshotEnd,
@@ -78,12 +81,18 @@ from secure_store.vendor.nodekit.system.tasks import halting
 T = TypeVar("T")
 
 TICK_INTERVAL_S = 0.05
+# An audit entry must be anchored within a second. Besides this interval and a tick, it waits 0.1 s
+# for its batch, and for up to three syncs: the running one, its own and that of the anchor.
+CHECKPOINT_INTERVAL_S = 0.25
 CLASSROOM_DELAY_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
 SNAPSHOT_RETRY_S = 30.0  # The pause after damaged data has interrupted a snapshot.
 # An empty replica receives a snapshot instead of a larger log. It would have to store each value
 # twice, including the destroyed ones, and could not check its space in advance.
 MAX_FIRST_COPY_LOG_BYTES = 4 << 20
 HALTED = "This node has halted"
+# These messages carry no audit checkpoint, because they are sent for every write. All others do,
+# because the link may close before the next tick, as it does after a handover.
+_WRITE_MESSAGES = (Records, PrimaryDurable, Ack)
 
 
 def monotonic_ms() -> int:
@@ -248,6 +257,7 @@ class Engine:
     async def hand_over(self) -> None:
         """Hand over to the replica before a shutdown, if the replica has caught up."""
         request, future = self.pending.add_shutdown()
+        self._send_checkpoint()  # A replica stops without sending any message.
         self.feed(Shutdown(request, monotonic_ms()))
         if not self._is_halted:
             await future
@@ -323,8 +333,8 @@ class Engine:
             session = self.state.session
             is_linked = session is not None and session.phase not in (Phase.GREETING, Phase.LOOKING)
             self.link_monitor.tick(is_linked=is_linked, now_s=time.monotonic())
-            if session is not None and time.monotonic() - self.last_checkpoint_s >= 1.0:
-                self._send_checkpoint(session.link)
+            if time.monotonic() - self.last_checkpoint_s >= CHECKPOINT_INTERVAL_S:
+                self._send_checkpoint()
 
     # The state machine
 
@@ -467,22 +477,23 @@ class Engine:
     def _send(self, messages: list[tuple[int, Message]]) -> None:
         for link, message in messages:
             self.links.send(link, message)
+            if type(message) not in _WRITE_MESSAGES:
+                self._send_checkpoint()
             if (
                 self._node.explainer.enabled
                 and (text := explain.describe_message(message)) is not None
             ):
                 self._node.explainer.step(text)
-        self._send_checkpoint(messages[-1][0])
 
-    def _send_checkpoint(self, link: int) -> None:
-        """Send the latest audit checkpoint, if it is new, along with other messages."""
+    def _send_checkpoint(self) -> None:
+        """Send the latest audit checkpoint to the peer, if it is new."""
         session = self.state.session
-        if session is None or session.link != link:
+        if session is None:
             return
-        checkpoint = self._node.checkpoints.next_checkpoint(link)
+        checkpoint = self._node.checkpoints.next_checkpoint(session.link)
         self.last_checkpoint_s = time.monotonic()
         if checkpoint is not None:
-            self.links.send(link, checkpoint)
+            self.links.send(session.link, checkpoint)
 
     def _make_visible(self, seq: int) -> dict[int, int]:
         """Publish the records up to `seq` to reads, the tables and the requests that wait.
