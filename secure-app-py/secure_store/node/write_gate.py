@@ -70,7 +70,8 @@ class WriteGate:
     def _reject_unless_retry(self, write: plan.Write) -> None:
         """Reject a write because the disk is full, unless it retries a committed write."""
         idempotency = write.idempotency
-        if idempotency is None or plan.find_cached_response(idempotency, self._view) is None:
+        # At time 0 no response has expired, so the lookup tries every name that may exist.
+        if idempotency is None or plan.find_cached_response(idempotency, self._view, 0) is None:
             raise plan.WriteRejectedError(DISK_FULL, not_primary=False)
 
     async def ensure_bootstrapped(self) -> None:

@@ -34,6 +34,7 @@ from secure_store.core.keyspace.kv import KeyState
 from secure_store.core.keyspace.plan import CachedResponse
 from secure_store.core.replication.records import Position
 from secure_store.storage.database.database import Database
+from secure_store.storage.legacy.response_expiry import find_legacy_expiry_ms
 
 CACHE_BYTES = 64 << 20
 MAX_REPLAY_RECORDS = 1024
@@ -83,6 +84,10 @@ class StoreView:
         self._values_order: deque[tuple[int, tuple[str, int]]] = deque()
         self._responses: dict[bytes, CacheResponse] = {}
         self._responses_order: deque[tuple[int, CacheResponse]] = deque()
+        # All legacy responses (see `idempotency.py`) in any layer have expired by this time, which
+        # is 0 if there are none. A response can enter the tables only through `append` or through
+        # a snapshot. The time may be too late, which only causes needless lookups.
+        self.legacy_responses_until_ms = find_legacy_expiry_ms(self._database)
         self._cache: OrderedDict[str, tuple[KeyState | None, bytes | None]] = OrderedDict()
         self._cache_bytes = 0
         self.tokens = self._database.load_tokens()
@@ -141,6 +146,10 @@ class StoreView:
             elif isinstance(change, CacheResponse):
                 self._responses[change.scope_hash] = change
                 self._responses_order.append((seq, change))
+                if not (change.action or change.number):
+                    self.legacy_responses_until_ms = max(
+                        self.legacy_responses_until_ms, change.expires_ms
+                    )
             elif isinstance(change, TokenChange):
                 self.head_tokens.apply(change)
             elif isinstance(change, PutPolicy):

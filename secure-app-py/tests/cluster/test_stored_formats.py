@@ -205,7 +205,9 @@ def test_response_under_a_grouped_scope_hash_is_found(tmp_path: Path) -> None:
         view = StoreView(database, None)
         assert view.token_key is not None
         hashes = ScopeHasher(view.token_key).hash("demo:admin", "20261229-order-1")
-        assert view.head_cached_response(hashes.grouped) is not None
+        response = view.head_cached_response(hashes.grouped)
+        assert response is not None
+        assert view.legacy_responses_until_ms >= response.expires_ms
 
 
 def test_session_and_response_without_value_are_found(tmp_path: Path) -> None:

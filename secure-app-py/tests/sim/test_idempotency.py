@@ -8,9 +8,10 @@ import hmac
 import pytest
 from msgspec.structs import replace
 
-from secure_store.core.keyspace.idempotency import GROUP_BYTES, ScopeHasher, ScopeHashes
+from secure_store.core.keyspace.idempotency import GROUP_BYTES, ScopeHasher
 from secure_store.core.keyspace.plan import Idempotency
 from secure_store.storage.writer.backlog import MAX_DELAY_S
+from store_support.legacy_responses import store_legacy_responses
 from store_support.simulated_pair import SimulatedPair, simulated
 
 pytestmark = pytest.mark.sim
@@ -38,15 +39,9 @@ async def test_retry_finds_response_under_either_hash(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, is_grouped: bool, delay_s: float
 ) -> None:
     a, b = pair.nodes
-    hash_scope = ScopeHasher.hash
-
-    def hash_without_group(hasher: ScopeHasher, principal_name: str, key: str) -> ScopeHashes:
-        plain = hash_scope(hasher, principal_name, key).plain
-        return ScopeHashes(plain, plain)
-
     with monkeypatch.context() as patch:
         if not is_grouped:  # Releases up to 0.5.0 have stored such responses.
-            patch.setattr(ScopeHasher, "hash", hash_without_group)
+            store_legacy_responses(patch, "plain")
         assert (await pair.set(a, "k", 1, RETRY)).status == 200
     await asyncio.sleep(delay_s)
     assert (await pair.set(a, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"

@@ -15,6 +15,7 @@ from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.legacy import response_cleanup
 from secure_store.storage.writer.backlog import MAX_DELAY_S
+from store_support.legacy_responses import store_legacy_responses
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 
@@ -98,7 +99,7 @@ async def test_numbered_retry_finds_response_outside_its_session(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Releases up to 0.5.0 could store a numbered request's response like that of any other key."""
-    monkeypatch.setattr(operations, "parse_key", lambda _: None)
+    store_legacy_responses(monkeypatch, "grouped")
     for number in (1, 2):
         await pair.set(pair.a, "k", number, numbered(number))
     assert await cached_bodies(pair.a) == [CACHED_BODY] * 2

@@ -16,6 +16,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -306,14 +307,12 @@ def _build_idempotency(context: RequestContext, key: str, *, has_conditions: boo
     request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
     expires_ms = service.clock.now_ms() + IDEMPOTENCY_TTL_MS
     hasher, principal_name = service.authenticator.scope_hasher(), context.principal.name
-    plain, grouped = hasher.hash(principal_name, key)
+    scope_hashes = partial(hasher.hash, principal_name, key)
     if (numbered := parse_key(key)) is None:
-        return Idempotency(grouped, request_hash, expires_ms, plain, action=context.action)
-    session_id, number = numbered
-    session_hash = hasher.hash_session(principal_name, session_id)
-    return Idempotency(
-        grouped, request_hash, expires_ms, plain, session_hash, number, context.action
-    )
+        name, number = scope_hashes().grouped, 0
+    else:
+        name, number = hasher.hash_session(principal_name, numbered[0]), numbered[1]
+    return Idempotency(name, request_hash, expires_ms, scope_hashes, number, context.action)
 
 
 async def list_keys(context: RequestContext) -> Response:

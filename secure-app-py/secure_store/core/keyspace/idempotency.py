@@ -6,11 +6,14 @@ write-ahead log and in the next checkpoint.
 
 The *grouped* hash starts with a hash of the key's first characters instead. Keys that start with
 the time, as those of the 0.4.0 client, ULIDs and version 7 UUIDs do, therefore fill the same few
-pages. A primary stores responses under the grouped hash. Releases up to 0.5.0 also stored them
-under the plain one, so a lookup tries both.
+pages. A primary stores responses under the grouped hash.
 
 The Python client numbers its requests (see nodekit's `sessions.py`). Their responses are stored
 under the hash of the principal and the *session*, so that each replaces the previous one.
+
+Releases up to 0.5.0 also stored responses under the plain hash, and those of numbered requests
+under either scope hash. Such a *legacy response* has neither an action nor a number. A lookup tries
+both scope hashes until the last legacy response that the node may have has expired.
 
 A batch writes only the last response of each session. Cached responses omit the value, because a
 retry contains it. The row index shows that an idempotency key is new without a query.

@@ -7,7 +7,7 @@ operation fails, the whole write fails.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol, assert_never
 
 import msgspec
@@ -149,17 +149,20 @@ class Idempotency(msgspec.Struct, frozen=True):
     See `core/keyspace/idempotency.py` for the two forms of a scope hash.
     """
 
-    scope_hash: bytes  # The grouped hash of the principal and the idempotency key.
+    # The name of the cached response: the hash of the principal and the session for a numbered
+    # request, and otherwise the grouped hash of the principal and the idempotency key.
+    scope_hash: bytes
     request_hash: bytes
     expires_ms: int
-    plain_scope_hash: bytes = b""  # Releases up to 0.5.0 may have stored the response under it.
-    session_hash: bytes = b""  # Covers the principal and the session of a numbered request.
-    number: int = 0  # The number within that session, or 0 for any other key.
+    # Returns the names under which releases up to 0.5.0 may have stored the response. Only the plan
+    # can decide whether they are needed, because such responses may arrive while a write waits.
+    legacy_hashes: Callable[[], Iterable[bytes]] = tuple
+    number: int = 0  # The request's number within its session, or 0 for any other key.
     action: str = ""  # See `CacheResponse`.
 
     def to_change(self, body: bytes, version: int) -> CacheResponse:
         """Return the change that caches the response."""
-        name = self.session_hash if self.number else self.scope_hash
+        name = self.scope_hash
         return CacheResponse(
             name, self.request_hash, 200, body, version, self.expires_ms, self.number, self.action
         )
@@ -266,6 +269,10 @@ class HeadView(Protocol):
         """Return whether the limit on cached responses allows storing one under this hash."""
 
     @property
+    def legacy_responses_until_ms(self) -> int:
+        """A time by which all legacy responses have expired. See `idempotency.py`."""
+
+    @property
     def head_tokens(self) -> TokenSet:
         """All tokens."""
 
@@ -287,7 +294,7 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     """
     idempotency = write.idempotency
     if idempotency is not None:
-        cached = find_cached_response(idempotency, view)
+        cached = find_cached_response(idempotency, view, now_ms)
         if cached is not None and now_ms < cached.expires_ms:
             is_same_action = cached.action in ("", idempotency.action)
             if cached.request_hash != idempotency.request_hash or not is_same_action:
@@ -324,24 +331,25 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     return WritePlan(tuple(changes), body, version)
 
 
-def find_cached_response(idempotency: Idempotency, view: HeadView) -> CachedResponse | None:
+def find_cached_response(
+    idempotency: Idempotency, view: HeadView, now_ms: int
+) -> CachedResponse | None:
     """Return the latest cached response to an earlier attempt. It may have expired.
-
-    A numbered request is looked up under its scope hashes too, because a primary of release 0.5.0
-    stores its response there until it has been connected to its replica.
 
     Raises:
         SupersededError: The request's session has continued with a higher number.
     """
-    if idempotency.number:
-        latest = view.head_cached_response(idempotency.session_hash)
-        if latest is not None and is_retry(idempotency.number, latest.number):
+    latest = view.head_cached_response(idempotency.scope_hash)
+    if idempotency.number and latest is not None:
+        if is_retry(idempotency.number, latest.number):
             return latest
-    cached = view.head_cached_response(idempotency.scope_hash)
-    other = view.head_cached_response(idempotency.plain_scope_hash)
-    if cached is None or (other is not None and other.expires_ms > cached.expires_ms):
-        return other
-    return cached
+        latest = None  # It belongs to an earlier request of the session.
+    if now_ms >= view.legacy_responses_until_ms:
+        return latest
+    for other in map(view.head_cached_response, idempotency.legacy_hashes()):
+        if latest is None or (other is not None and other.expires_ms > latest.expires_ms):
+            latest = other
+    return latest
 
 
 def _check_room(write: Write, response: CacheResponse, view: HeadView, now_ms: int) -> None:

@@ -29,7 +29,8 @@ Readers elsewhere:
 * Up to 0.4.0: a primary's state without the replica's log ID. `core/replication/handshake.py`
   then identifies the replica by its name.
 * Up to 0.5.0: responses under the plain scope hash, and responses to numbered requests outside
-  their sessions. `core.keyspace.plan.find_cached_response` looks up every form.
+  their sessions. `core.keyspace.plan.find_cached_response` looks up every form, until the time
+  from `response_expiry.py`.
 * 0.5.0: a deleted policy with rules before its marker. `core.keyspace.changes.PutPolicy`
   ignores them.
 

@@ -41,6 +41,7 @@ class InMemoryStore:
         self.states: dict[str, KeyState | None] = {}
         self.responses: dict[bytes, CacheResponse] = {}
         self.head_tokens = TokenSet()
+        self.legacy_responses_until_ms = 0
 
     def head_state(self, key: str) -> KeyState | None:
         return self.states.get(key)
