@@ -82,7 +82,7 @@ class DashboardFeed:
 
     def on_decided(self, changes: Sequence[Change]) -> None:
         """Collect the keys that a decided record changes, and announce policy changes."""
-        if not self._events.subscribers_of("keys"):
+        if not (self._events.subscribers and self._events.subscribers_of("keys")):
             return
         for change in changes:
             match change:

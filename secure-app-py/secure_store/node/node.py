@@ -94,9 +94,9 @@ _ACCESS_CHANGES = (RevokeToken, PutToken, PutPolicy)  # A renewal or an adoption
 
 def _affects_access(change: Change) -> bool:
     """Return whether a change can alter the validity or the permissions of an existing token."""
-    if isinstance(change, PutValue):
+    if type(change) is PutValue:
         return change.key == REMOVED_TOKENS_KEY
-    return isinstance(change, _ACCESS_CHANGES)
+    return type(change) in _ACCESS_CHANGES
 
 
 class RestoredState(NamedTuple):

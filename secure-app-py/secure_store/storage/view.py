@@ -23,6 +23,7 @@ from secure_store.core.keyspace.changes import (
     AuditInfo,
     CacheResponse,
     Change,
+    Genesis,
     PutPolicy,
     PutValue,
     TokenChange,
@@ -141,15 +142,17 @@ class StoreView:
     def append(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply an appended record to the head overlay."""
         for change in changes:
-            if isinstance(change, kv.KeyChange):
-                self._head.put(change.key, kv.apply(self.head_state(change.key), change), seq)
-            elif isinstance(change, CacheResponse):
+            if type(change) is AuditInfo:
+                continue
+            if type(change) is CacheResponse:
                 self._responses[change.scope_hash] = change
                 self._responses_order.append((seq, change))
                 if not (change.action or change.number):
                     self.legacy_responses_until_ms = max(
                         self.legacy_responses_until_ms, change.expires_ms
                     )
+            elif isinstance(change, kv.KeyChange):
+                self._head.put(change.key, kv.apply(self.head_state(change.key), change), seq)
             elif isinstance(change, TokenChange):
                 self.head_tokens.apply(change)
             elif isinstance(change, PutPolicy):
@@ -191,7 +194,7 @@ class StoreView:
     def make_visible(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply a decided record to the visible overlay."""
         for change in changes:
-            if isinstance(change, _INVISIBLE_CHANGES):
+            if type(change) in _INVISIBLE_CHANGES:
                 continue
             if isinstance(change, kv.KeyChange):
                 self._make_key_visible(change, seq)
@@ -199,7 +202,7 @@ class StoreView:
                 self.tokens.apply(change)
             elif isinstance(change, PutPolicy):
                 change.apply_to(self.policies)
-            else:  # Genesis, the first record of a cluster.
+            elif isinstance(change, Genesis):
                 self.token_key = change.token_key
 
     def _make_key_visible(self, change: kv.KeyChange, seq: int) -> None:

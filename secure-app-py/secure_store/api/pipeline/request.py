@@ -94,7 +94,8 @@ class RequestContext:
 
     def is_external(self) -> bool:
         """Return whether the client cannot use the nodes' advertised addresses."""
-        return self.service.routing.nat.is_external(self.headers.get("Host", ""))
+        nat = self.service.routing.nat
+        return bool(nat.internal_addr) and nat.is_external(self.headers.get("Host", ""))
 
     def peer_headers(self) -> Headers:
         """Return the header that names the other node. Only clients with a valid token get it."""

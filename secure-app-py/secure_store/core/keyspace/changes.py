@@ -208,6 +208,8 @@ class Genesis(msgspec.Struct, frozen=True, array_like=True, tag="genesis"):
     token_key: bytes
 
 
+# If `isinstance` fails for a struct class, it calls the metaclass. Code that runs for every change
+# therefore compares `type(change)` instead, so these classes must have no subclasses.
 TokenChange = PutToken | RevokeToken | UseToken
 Change = (
     PutValue

@@ -225,14 +225,16 @@ class StateTables(Connection):
         responses: dict[bytes, CacheResponse] = {}
         for record in decided:
             for change in record.changes:
-                if isinstance(change, kv.KeyChange):
+                if type(change) is CacheResponse:
+                    responses[change.scope_hash] = change
+                elif type(change) is AuditInfo:
+                    continue  # See node/audit_outbox.py.
+                elif isinstance(change, kv.KeyChange):
                     update = keys.get(change.key)
                     if update is None:
                         update = keys[change.key] = _KeyUpdate(*self._key_row(change.key))
                     update.add(change)
-                elif isinstance(change, CacheResponse):
-                    responses[change.scope_hash] = change
-                elif not isinstance(change, AuditInfo):  # See node/audit_outbox.py.
+                elif isinstance(change, OtherChange):
                     self._apply_change(change, tokens)
         self._write_key_updates(keys)
         self.put_cached_responses(

@@ -59,7 +59,7 @@ class Backlog:
             for record in decided:
                 size = 0
                 for change in record.changes:
-                    if isinstance(change, PutValue):
+                    if type(change) is PutValue:
                         size += len(change.value)
                 self._queue.append((record, size))
                 self._bytes += size
@@ -86,7 +86,7 @@ class Backlog:
         """
         with self._lock:
             records = [record for record, _ in islice(self._queue, self._record_limit())]
-        revoked = [c.accessor for r in records for c in r.changes if isinstance(c, RevokeToken)]
+        revoked = [c.accessor for r in records for c in r.changes if type(c) is RevokeToken]
         return len(revoked) > MAX_INLINE_REVOCATIONS or any(map(self._tokens.has_children, revoked))
 
     def apply_batch(self) -> int:

@@ -77,7 +77,7 @@ def test_damaged_response_counts_as_a_legacy_response(tmp_path: Path, damage: st
     with closing(make_database(tmp_path)[0]) as database:
         with database.transaction():
             database.put_cached_responses({SCOPE.hex(): stored_response(50, action="set")})
-        database.db.execute(f"UPDATE remembered SET {damage}")
+        database.db.execute(f"UPDATE remembered SET {damage}")  # noqa: S608 - constants
         assert StoreView(database, None).legacy_responses_until_ms == sys.maxsize
 
 
