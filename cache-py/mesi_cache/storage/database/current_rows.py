@@ -19,7 +19,6 @@ from mesi_cache.storage.database import row_checksums
 from mesi_cache.storage.database.fingerprints import Fingerprints
 from mesi_cache.storage.database.row_checksums import RecordRow, Row
 from mesi_cache.storage.integrity.damage import DamageError
-from mesi_cache.storage.store import PAGE_SIZE
 
 T = TypeVar("T")
 
@@ -50,10 +49,7 @@ class CurrentRows:
         writer.create_function("track_change", 4, self._track_change)
         for name, fingerprints in self._tables.items():
             checksums = row_checksums.TABLES[name].checksums
-            cursor = writer.execute(f"SELECT key, checksum FROM {checksums}")  # noqa: S608 - constants
-            while rows := cursor.fetchmany(PAGE_SIZE):
-                fingerprints.update((str(key), checksum) for key, checksum in rows)
-                fingerprints.commit()
+            fingerprints.load(writer.execute(f"SELECT key, checksum FROM {checksums}"))  # noqa: S608 - constants
             self._create_triggers(name, checksums)
 
     def _create_triggers(self, name: str, checksums: str) -> None:

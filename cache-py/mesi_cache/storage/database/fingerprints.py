@@ -58,6 +58,15 @@ class Fingerprints:
         """Return whether `checksum` is the row's latest or its committed checksum."""
         return self.get(key) == checksum or self._committed.get(key, -1) == checksum
 
+    def load(self, checksums: Iterable[tuple[object, int]]) -> None:
+        """Add committed rows that have no fingerprints yet. This is faster than `update`."""
+        buckets, pack = self._buckets, _ENTRY.pack
+        for key, checksum in checksums:
+            key_hash = _hash(str(key))
+            buckets[key_hash & _BUCKET_MASK] += pack(key_hash, checksum)
+            self.count += 1
+            self.total += checksum
+
     def update(self, checksums: Iterable[tuple[str, int]]) -> None:
         """Record that rows have been inserted or replaced."""
         # This loop runs for every saved record, so it avoids attribute lookups.
