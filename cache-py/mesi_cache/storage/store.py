@@ -70,13 +70,13 @@ def value_info(record: Record, last_use_us: int | None) -> ValueInfo | None:
     return ValueInfo(len(record.value), record.expires_ms, last_use_us)
 
 
-def take_page(rows: Iterable[T], value_of: Callable[[T], object]) -> tuple[list[T], bool]:
+def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[list[T], bool]:
     """Return the first page of `rows`, and whether more rows may follow."""
     page: list[T] = []
     size = 0
     for row in rows:
         page.append(row)
-        size += len(content) if isinstance(content := value_of(row), bytes) else 0
+        size += size_of(row)
         if len(page) >= PAGE_SIZE or size >= PAGE_BYTES:
             return page, True
     return page, False
@@ -404,7 +404,7 @@ class MemoryStore(LocalStore):
         start = bisect_right(order, after)
         keys = (key for key in order[start : start + PAGE_SIZE] if key in self._records)
         scanned, is_full = take_page(
-            ((key, self._records[key]) for key in keys), lambda row: row[1].value
+            ((key, self._records[key]) for key in keys), lambda row: len(row[1].value or b"")
         )
         rows = [(key, self._records[key]) for key in select([key for key, _ in scanned])]
         floors = {} if after else self._floors

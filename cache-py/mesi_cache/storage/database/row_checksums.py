@@ -17,14 +17,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import chain, islice
+from itertools import chain
 from operator import itemgetter
 from typing import Any
 
 import msgspec
 
 from mesi_cache.storage.integrity.damage import DamageError
-from mesi_cache.storage.store import PAGE_SIZE, take_page
+from mesi_cache.storage.store import PAGE_SIZE, KeySelector, take_page
 
 Row = tuple[Any, ...]
 RecordRow = tuple[str, bytes | None, int, int]
@@ -193,44 +193,54 @@ def read_with_checksums(
 
 
 def read_page(
-    connection: sqlite3.Connection, name: str, after: object, limit: int = PAGE_SIZE
-) -> tuple[list[Row], bool]:
-    """Return the rows that follow the key `after`, or the first ones, and whether more may follow.
+    connection: sqlite3.Connection,
+    name: str,
+    after: object,
+    limit: int = PAGE_SIZE,
+    select: KeySelector = list,
+) -> tuple[list[Row], object]:
+    """Examine the keys that follow `after`, or the first ones, and read those that are selected.
 
-    Each row has its checksum as the last column.
+    Returns:
+        The selected rows, each with its checksum as the last column, and the next value of `after`.
+        That value is None at the end of the table.
 
     Raises:
-        DamageError: A row in that range is altered or lost.
+        DamageError: A selected row is altered, or any row in that range is lost.
     """
     table = TABLES[name]
     lower_bound = "?1 IS NULL" if after is None else "{} > ?1"
+    # SQLite finds the length of a large value without reading the value's pages.
     query = (
-        f"SELECT {table.selection} FROM {name} t "  # noqa: S608 - constants
-        f"LEFT JOIN {table.checksums} c ON c.key = t.{table.key} "
-        f"WHERE {lower_bound.format(f't.{table.key}')} ORDER BY t.{table.key}"
+        f"SELECT {table.key}, coalesce(length({table.columns[1]}), 0) FROM {name} "  # noqa: S608 - constants
+        f"WHERE {lower_bound.format(table.key)} ORDER BY {table.key} LIMIT ?2"
     )
     with snapshot(connection):
-        with closing(connection.execute(query, (after,))) as cursor:
-            page, has_more = take_page(islice(cursor, limit), lambda row: row[1])
+        with closing(connection.execute(query, (after, limit))) as cursor:
+            page, has_more = take_page(cursor, itemgetter(1))
         has_more = has_more or len(page) == limit
-        rows = _verified(name, page)
+        keys = [key for key, _ in page]
         checksum_keys = connection.execute(
             f"SELECT key FROM {table.checksums} WHERE {lower_bound.format('key')} "  # noqa: S608 - constants
             "ORDER BY key LIMIT ?2",
-            (after, len(rows) + (not has_more)),
+            (after, len(keys) + (not has_more)),
         ).fetchall()
-    if checksum_keys != [row[:1] for row in rows]:
-        raise DamageError(f"table {name} has lost a row")
-    return rows, has_more
+        if keys == [key for (key,) in checksum_keys]:
+            selected = [*select(keys)]
+            rows = read_with_checksums(connection, name, selected)
+            if len(rows) == len(selected):
+                return rows, keys[-1] if has_more else None
+    raise DamageError(f"table {name} has lost a row")
 
 
 def read_table(connection: sqlite3.Connection, name: str) -> Iterator[Row]:
     """Yield all rows of a table, without their checksums. See `read_page` for the errors."""
-    after, has_more = None, True
-    while has_more:
-        rows, has_more = read_page(connection, name, after)
+    after: object = None
+    while True:
+        rows, after = read_page(connection, name, after)
         yield from (row[:-1] for row in rows)
-        after = rows[-1][0] if rows else None
+        if after is None:
+            return
 
 
 def verify_table(connection: sqlite3.Connection, name: str) -> None:

@@ -286,9 +286,9 @@ class SqliteFile:
     def verify_page(self, table: str, after: object, limit: int) -> object:
         """Verify rows that follow the key `after`. Return the next cursor, or None at the end."""
         self._reader.execute("PRAGMA shrink_memory")  # Read the file, not SQLite's page cache.
-        rows, has_more = row_checksums.read_page(self._reader, table, after, limit)
+        rows, next_cursor = row_checksums.read_page(self._reader, table, after, limit)
         self.rows.verified(table, rows)
-        return rows[-1][0] if has_more else None
+        return next_cursor
 
     def load(self, keys: Sequence[str]) -> list[Record | None]:
         """Return the records of `keys`, with None for keys that never existed."""
@@ -579,12 +579,10 @@ class SqliteFile:
             self.verify_complete()
             floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
             return msgspec.msgpack.encode(("floors", floors)), f"{sql.TABLES[0]}:"
-        scanned, has_more = row_checksums.read_page(self._reader, table, last_key)
-        selected = {*select([row[0] for row in scanned])}
-        included = self.rows.verified(table, [row for row in scanned if row[0] in selected])
-        rows = msgspec.msgpack.encode((table, included))
-        if has_more:
-            return rows, f"{table}:{scanned[-1][0]}"
+        selected, next_key = row_checksums.read_page(self._reader, table, last_key, select=select)
+        rows = msgspec.msgpack.encode((table, self.rows.verified(table, selected)))
+        if next_key is not None:
+            return rows, f"{table}:{next_key}"
         remaining_tables = sql.TABLES[sql.TABLES.index(table) + 1 :]
         if remaining_tables:
             return rows, f"{remaining_tables[0]}:"

@@ -96,6 +96,14 @@ def test_damaged_row_is_neither_read_nor_exported(database: Path, statement: str
             file.export_page("main_memory:", list)
 
 
+@pytest.mark.parametrize("table", ["main_memory", "main_memory_checksums"])
+def test_export_detects_an_altered_key_that_is_not_selected(database: Path, table: str) -> None:
+    with closing(sqlite3.connect(database, isolation_level=None)) as connection:
+        connection.execute(f"UPDATE {table} SET key = 'kez7' WHERE key = 'key7'")  # noqa: S608 - constants
+    with closing(SqliteFile(database, "me", "sqlite")) as file, pytest.raises(DamageError):
+        file.export_page("main_memory:", lambda _: ())
+
+
 def test_rescue_keeps_the_rows_outside_a_zeroed_page(database: Path) -> None:
     offset = database.read_bytes().rindex(b"key77" + RECORDS["key77"].value)
     apply_damage(database, Damage.ZEROED_BLOCK, Random(0), offset=offset)
