@@ -12,6 +12,9 @@ returning node's rows once. These rules avoid other passes over the data:
   only if it can be a learner.
 * After a planned stop, the other members delay new backups by the expected time of a restart. A
   crash causes no such delay.
+
+If the other members have begun to create new backups, they must delete those again. That work waits
+until the returning member has its keys, unless they need the space.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ log = logging.getLogger(__name__)
 HANDOVER_TIMEOUT_S = 2.0  # Part of the five seconds in which a node stops.
 POLL_INTERVAL_S = 0.005
 SAVE_RETRY_S = 0.25
+SPACE_POLL_INTERVAL_S = 0.25
 RESTART_BYTES_PER_S = 8 << 20  # A restart verifies all rows, so its duration grows with the data.
 MAX_RESTART_WAIT_S = 5.0
 
@@ -156,6 +160,9 @@ class Failover:
         placement = replication.placement
         if replication.has_obsolete_keys:
             is_needed = partial(replication.is_current, view_number)
+            may_wait = view.can_copy and not view.may_learn(me)  # The next view prunes again.
+            while may_wait and is_needed() and self._has_spare_space:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(SPACE_POLL_INTERVAL_S)
             if me not in view.homes:
                 await transfer.truncate(is_needed)
             select = partial(placement.select, lambda key: me in placement.holders(key))
@@ -166,6 +173,13 @@ class Failover:
             restart_s = self._memory.log.used_bytes / RESTART_BYTES_PER_S
             await asyncio.sleep(min(restart_s, MAX_RESTART_WAIT_S))
         self._driver.run(replication.pruned, view_number)
+
+    @property
+    def _has_spare_space(self) -> bool:
+        """Whether this member has enough space to keep its obsolete rows for a while."""
+        # Eviction for `--store_bytes` is suspended until those rows are deleted.
+        commit_log, has_limit = self._memory.log, self._memory.unsaved.usage is not None
+        return not has_limit and commit_log.headroom_bytes > commit_log.used_bytes
 
     async def _copy_out(self, replication: Replication, learner: str, request: CopyRequest) -> None:
         if not replication.is_current(request.view_number) or request.after is None:

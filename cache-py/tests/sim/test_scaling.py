@@ -19,6 +19,7 @@ from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 KEY_COUNT = 500
+DISK_BYTES = 500 << 20
 MISSED_SHARE = 20  # A stopped node misses one write for this many keys.
 
 
@@ -95,6 +96,50 @@ def test_rolling_restart_reads_the_rows_of_each_other_node_once(
             assert exports == {other.name: 1 for other in hosts if other is not host}
             assert prunes == {host.name: 1}
         await data.check_without(hosts[0])
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("space", ["ample", "limited by a flag", "limited by the disk"])
+def test_unfinished_backups_are_deleted_after_a_restart_unless_space_is_limited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, space: str
+) -> None:
+    import_page, may_finish = KeyTransfer.import_page, asyncio.Event()
+
+    async def import_and_wait(transfer: KeyTransfer, rows: bytes, *arguments: Any) -> None:
+        await import_page(transfer, rows, *arguments)
+        if b"main_memory" in rows:
+            await may_finish.wait()
+
+    async def script(cluster: Servers) -> None:
+        flags = ["--store_bytes=100000000"] if space == "limited by a flag" else []
+        cluster.create(3, *flags)
+        hosts, data = cluster.members, Dataset(cluster)
+        for host in hosts:
+            host.capacity_bytes = DISK_BYTES
+        cluster.start_all()
+        await cluster.until_healthy()
+        await data.write()
+        async with cluster.client() as cache:
+            await cache.set_many({f"ballast{number}": "x" * 30_000 for number in range(60)})
+        monkeypatch.setattr(KeyTransfer, "import_page", import_and_wait)
+        hosts[0].kill()
+        await asyncio.sleep(5)
+        if space == "limited by the disk":  # There is still room for a few writes.
+            for host in hosts[1:]:
+                host.capacity_bytes = DISK_BYTES - host.free_bytes() + (3 << 20)
+        prunes = record_calls(monkeypatch, cluster, "keep_only")
+        hosts[0].start()
+        await asyncio.sleep(5)
+        assert {*prunes} == {host.name for host in (hosts[:1] if space == "ample" else hosts)}
+        for host in hosts:
+            host.capacity_bytes = DISK_BYTES
+        may_finish.set()
+        await cluster.until_healthy()
+        await asyncio.sleep(1)
+        assert prunes.keys() == {host.name for host in hosts}
+        await data.write()
+        await data.check_without(hosts[1])
 
     simulate(tmp_path, script)
 

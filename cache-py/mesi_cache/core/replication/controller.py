@@ -546,6 +546,8 @@ class Replication:
         # While a home is down, a failed member's old records may be the last ones of their keys.
         if view.can_copy or self._me in view.intact:
             step.prune = view.number
+        if view.can_copy and not view.may_learn(self._me):
+            self.copy.begin(step)  # This only reports completion, so obsolete keys do not matter.
 
     def holds(self, key: str) -> bool:
         """Return whether this member is the home or the backup of `key`."""

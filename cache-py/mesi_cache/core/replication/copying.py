@@ -10,6 +10,8 @@
 4. It reports completion. A page can contain a write whose outcome is still in flight, so the home
    also waits until the learner has confirmed the writes that it had logged by then.
 
+A member that cannot be a learner reports completion without waiting for its own deletions.
+
 Outcomes move with their key, so a retry after a failover is not applied twice. They are also
 deleted with their key, so a write that only a failed home logged is not reported as done.
 """
@@ -46,7 +48,7 @@ class KeyCopy:
         return list(self._cursors)
 
     def begin(self, step: Step) -> None:
-        """Start to copy from every other home. Outdated keys must have been deleted."""
+        """Start to copy from every other home. A learner must have deleted its outdated keys."""
         homes = [home for home in self._view.homes if home != self._me]
         # A home reads all of its rows for each learner, even if that learner needs none of them.
         self.has_requested_keys = self._view.may_learn(self._me)
