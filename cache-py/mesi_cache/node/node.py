@@ -176,6 +176,7 @@ class NodeDriver(ClientCalls):
             self.membership.rejection_reason,
         )
         self._events = events
+        self._batches: list[tuple[PeerHello, Sequence[WireMessage]]] = []  # For the next step.
         self._diagnostics = Diagnostics(config, machine, memory, node_metrics, queries)
         self._started_ms = now_ms()
         self._backup_status = BackupStatus(machine)
@@ -341,8 +342,20 @@ class NodeDriver(ClientCalls):
     # --- Peer callbacks ---
 
     def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
-        """Dispatch a batch of messages from one peer, and execute the resulting step."""
-        self._executor.run(self._dispatch, hello, messages)
+        """Queue a peer's messages. All batches of one loop iteration share a step."""
+        if not self._batches:
+            asyncio.get_running_loop().call_soon(self._run_batches)
+        self._batches.append((hello, messages))
+
+    def _run_batches(self) -> None:
+        batches, self._batches = self._batches, []
+
+        def dispatch_all(step: Step) -> None:
+            for hello, messages in batches:
+                self._dispatch(step, hello, messages)
+
+        self._executor.run(dispatch_all)
+        self.peers.links.flush()  # The messages have already waited for one iteration.
 
     def _dispatch(self, step: Step, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
         self.machine.names[hello.name] = hello.node_id

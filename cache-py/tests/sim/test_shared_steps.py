@@ -6,9 +6,11 @@ from unittest import mock
 import pytest
 
 from cache_support.simulated_servers import simulate
+from mesi_cache.core.messages import Hello
 from mesi_cache.core.replication.controller import Replication
 from mesi_cache.node import client_calls
 from mesi_cache.node.client_calls import ClientCalls
+from mesi_cache.node.node import NodeDriver
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 
@@ -43,6 +45,28 @@ def test_concurrent_writes_share_log_writes(tmp_path):
         assert len(sizes) <= 6
 
     run_with_home(tmp_path, program)
+
+
+def test_frames_that_arrive_together_share_a_step(tmp_path):
+    on_batch, first, second = NodeDriver.on_batch, [Hello()], [Hello()]
+
+    def add_two_frames(driver, hello, messages):
+        for frame in (first, messages, second):
+            on_batch(driver, hello, frame)
+
+    async def script(cluster):
+        await cluster.start(3)
+        with (
+            mock.patch.object(NodeDriver, "on_batch", add_two_frames),
+            spy(NodeDriver, "_dispatch") as dispatch,
+        ):
+            await asyncio.sleep(0.3)
+        steps, frames = zip(*(call.args[1::2] for call in dispatch.call_args_list), strict=True)
+        start = next(index for index, frame in enumerate(frames) if frame is first)
+        assert frames[start + 2] is second
+        assert steps[start] is steps[start + 1] is steps[start + 2]
+
+    simulate(tmp_path, script)
 
 
 def test_step_has_a_limited_number_of_calls(tmp_path, monkeypatch):
