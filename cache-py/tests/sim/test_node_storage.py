@@ -182,14 +182,18 @@ def test_nearly_full_disk_evicts_instead_of_rejecting_writes(
             host.capacity_bytes = 8 << 20
         cluster.start_all()
         await cluster.until_healthy()
+        # One node's evictions also free the others' space, so each warning comes and goes.
+        readiness = dict.fromkeys(cluster.members, "")
         async with cluster.client() as cache:
             for start in range(0, len(keys), 100):
                 await cache.set_many(dict.fromkeys(keys[start : start + 100], value))
                 await asyncio.sleep(0.5)
+                for host in cluster.members:
+                    readiness[host] += str(await cluster.get(host, "/readyz"))
         present = await present_keys(cluster, host, keys[::10])
         assert keys[0] not in present
         assert present[-30:] == keys[::10][-30:]
-        assert "nearly full" in str(await cluster.get(host, "/readyz"))
+        assert all("nearly full" in text for text in readiness.values())
         await asyncio.sleep(30)
         counts = re.findall(r"evicted (\d+) values .* lack of disk space", caplog.text)
         assert sum(map(int, counts)) == len(keys) - len(await present_keys(cluster, host, keys))
