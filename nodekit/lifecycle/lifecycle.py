@@ -310,17 +310,17 @@ class Lifecycle:
         return None
 
     def _is_routine(self, report: Report) -> bool:
-        """Return whether a linked peer reports only that it or this serving node has written.
+        """Return whether only the positions in a linked peer's report have changed.
 
-        That cannot change the decision, which examines all peers.
+        Such a report cannot change a serving node's decision, so it needs no `refresh`, which
+        examines all peers.
         """
         previous = self._roster.known.get(report.member)
+        if previous is None or report.member not in self._roster.processes:
+            return False
         return (
             self.state is State.SERVING
-            and report.member in self._roster.processes
-            and previous is not None
-            and previous
-            == replace(report, position=previous.position, sightings=previous.sightings)
+            and replace(previous, position=report.position, sightings=report.sightings) == report
             and all(map(self.record.history.covers, report.sightings.values()))
         )
 

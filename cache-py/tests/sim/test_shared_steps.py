@@ -1,4 +1,4 @@
-"""Which inputs of a real node share a step, and which work an idle node skips, in virtual time."""
+"""Tests of shared steps, and of the work that an idle node skips, in virtual time."""
 
 import asyncio
 from unittest import mock

@@ -37,6 +37,9 @@ MIN_CONNECTIONS = 4  # The lowest limit for one lane of one node.
 # therefore shares one only if it would otherwise be queued, or if its lane uses this many plain
 # connections.
 BURST_CONNECTIONS = 32
+# A cancelable request follows that rule too for this long after a large request or response. On the
+# shared connection, it would wait behind large responses, and often overtake a large request.
+LARGE_MESSAGE_PAUSE_S = 1.0
 URGENT_CONNECTIONS = 16
 MAX_WAIT_CONNECTIONS = 1024
 # The fractions of the process's descriptors for calls and for waits. A burst's connections stay
@@ -101,6 +104,10 @@ class NodePool:
         """Send an exchange, or queue it. See `Transport.start` for `beside`."""
         now_s = self._used_s = exchange.started_s
         kind = exchange.lane, exchange.is_shareable
+        if exchange.request.is_cancelable and not exchange.is_shareable:
+            self._node.large_message_s = now_s
+            for connection in self._multiplexer.connections:
+                connection.flush()  # This request must not overtake the queued ones.
         is_behind = self._queues and self._queues.get(kind)
         if (beside is not None or not is_behind) and self._try_send(exchange, now_s):
             return
@@ -142,8 +149,7 @@ class NodePool:
             busy >= self._limit(lane) * share
             or (not self._idle and self._connecting[lane] >= max(MAX_CONNECTING, busy / 2))
         )
-        is_recoverable = exchange.request.safety is not _ONCE or exchange.request.is_cancelable
-        may_share = is_recoverable or is_full or busy >= BURST_CONNECTIONS
+        may_share = self._prefers_sharing(exchange, now_s) or is_full or busy >= BURST_CONNECTIONS
         if exchange.is_shareable and may_share and not self._is_closed:
             connection = multiplexer.find(exchange, now_s, share)
             # A retry avoids the shared connection, which may have caused the failure.
@@ -161,6 +167,12 @@ class NodePool:
             return False
         self._send_plainly(exchange, now_s)
         return True
+
+    def _prefers_sharing(self, exchange: Exchange, now_s: float) -> bool:
+        """Return whether a request should use the multiplexed connection even without a burst."""
+        if exchange.request.is_cancelable:
+            return now_s - self._node.large_message_s > LARGE_MESSAGE_PAUSE_S
+        return exchange.request.safety is not _ONCE
 
     def _share(self, call: Exchange, longest: int) -> float:
         """Return the fraction of its limit that a call's queue may use. `longest` is a length."""
