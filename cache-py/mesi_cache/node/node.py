@@ -342,8 +342,11 @@ class NodeDriver(ClientCalls):
     # --- Peer callbacks ---
 
     def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
-        """Queue a peer's messages. All batches of one loop iteration share a step."""
+        """Handle a peer's messages. On a busy node, those of one loop iteration share a step."""
         if not self._batches:
+            if len(self._executor.calls) <= 1:  # Waiting would only delay a lone call.
+                self._executor.run(self._dispatch, hello, messages)
+                return
             asyncio.get_running_loop().call_soon(self._run_batches)
         self._batches.append((hello, messages))
 

@@ -8,6 +8,7 @@ import pytest
 from cache_support.simulated_servers import simulate
 from mesi_cache.core.messages import Hello
 from mesi_cache.core.replication.controller import Replication
+from mesi_cache.core.replication.messages import Replicated
 from mesi_cache.node import client_calls
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.node import NodeDriver
@@ -47,26 +48,27 @@ def test_concurrent_writes_share_log_writes(tmp_path):
     run_with_home(tmp_path, program)
 
 
-def test_frames_that_arrive_together_share_a_step(tmp_path):
-    on_batch, first, second = NodeDriver.on_batch, [Hello()], [Hello()]
+@pytest.mark.parametrize(("call_count", "step_count"), [(1, 3), (12, 1)])
+def test_frames_share_a_step_only_on_a_busy_node(tmp_path, call_count, step_count):
+    on_batch, first, last = NodeDriver.on_batch, [Hello()], [Hello()]
 
-    def add_two_frames(driver, hello, messages):
-        for frame in (first, messages, second):
+    def surround_confirmations(driver, hello, messages):
+        is_confirmation = any(isinstance(message, Replicated) for message in messages)
+        for frame in (first, messages, last) if is_confirmation else (messages,):
             on_batch(driver, hello, frame)
 
-    async def script(cluster):
-        await cluster.start(3)
+    async def program(cache, keys):
         with (
-            mock.patch.object(NodeDriver, "on_batch", add_two_frames),
+            mock.patch.object(NodeDriver, "on_batch", surround_confirmations),
             spy(NodeDriver, "_dispatch") as dispatch,
         ):
-            await asyncio.sleep(0.3)
+            await asyncio.gather(*map(cache.incr, keys[:call_count]))
         steps, frames = zip(*(call.args[1::2] for call in dispatch.call_args_list), strict=True)
         start = next(index for index, frame in enumerate(frames) if frame is first)
-        assert frames[start + 2] is second
-        assert steps[start] is steps[start + 1] is steps[start + 2]
+        assert frames[start + 2] is last
+        assert len({*steps[start : start + 3]}) == step_count
 
-    simulate(tmp_path, script)
+    run_with_home(tmp_path, program)
 
 
 def test_step_has_a_limited_number_of_calls(tmp_path, monkeypatch):
