@@ -18,7 +18,7 @@ from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 SECRETS = 500
-MISSED_WRITES = 30
+MISSED_WRITES = 50  # Enough to outweigh a restart that waits for one more report to the witness.
 
 
 async def count_events(
