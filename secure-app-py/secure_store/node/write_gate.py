@@ -17,7 +17,7 @@ from secure_store.metrics import Metrics
 from secure_store.node.engine import Engine
 from secure_store.node.routing import Routing
 from secure_store.storage.audit.audit_log import AuditLog, AuditUnavailableError
-from secure_store.storage.database.disk_reserve import CHECK_INTERVAL_S, DiskReserve
+from secure_store.storage.database.disk_reserve import DiskReserve
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,6 @@ class WriteGate:
         self._audit = audit
         self._metrics = metrics
         self._disk_reserve = DiskReserve(data_dir)
-        self._measured_at_s = -inf  # When the reserve last measured the free space.
         # The space that the latest rejected snapshot needs, and when to let the primary try again.
         self._copy_bytes = 0
         self._copy_retry_at_s = -inf
@@ -91,13 +90,12 @@ class WriteGate:
 
     def is_disk_full(self) -> bool:
         """Return whether only the disk reserve is left, or a commit lacks space."""
-        if (now_s := time.monotonic()) - self._measured_at_s >= CHECK_INTERVAL_S:
-            self._measured_at_s = now_s
-            self._disk_reserve.measure(
-                is_primary=self._routing.accepts_writes(),
-                reusable_bytes=self._engine.writer.reusable_bytes,
-            )
-        return self._disk_reserve.is_full or self._engine.writer.is_full
+        is_low = self._disk_reserve.is_full(
+            time.monotonic(),
+            is_primary=self._routing.accepts_writes(),
+            reusable_bytes=self._engine.writer.reusable_bytes,
+        )
+        return is_low or self._engine.writer.is_full
 
     def has_spare_space(self) -> bool:
         """Return whether the free space clearly exceeds a primary's reserve."""

@@ -28,27 +28,32 @@ STARTUP_BYTES = 8 << 20  # Enough for the write-ahead log and the small files th
 
 
 class DiskReserve:
-    """The latest check of free disk space. Use it only on the event loop.
+    """A cached check of free disk space. Use it only on the event loop.
 
     Attributes:
-        is_full: Whether the latest check found less free space than the reserve.
         has_spare_space: Whether the latest check found clearly more than a primary's reserve.
         usable_bytes: The free space beyond the reserve at the latest check, which may be negative.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self.is_full = False
+        self._checked_at_s = -inf
+        self._is_full = False
         self.has_spare_space = True
         self.usable_bytes = inf
 
-    def measure(self, *, is_primary: bool, reusable_bytes: int) -> None:
-        """Measure the free space, and update the attributes.
+    def is_full(self, now_s: float, *, is_primary: bool, reusable_bytes: int = 0) -> bool:
+        """Return whether free space is below the reserve. The result is cached briefly.
 
         `reusable_bytes` is unused space within the database file. It counts as free while a quarter
         of the reserve is left for the audit log, which cannot use it.
         """
-        reserve_fraction = 1 if is_primary else 0.5
+        if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
+            self._checked_at_s = now_s
+            self._check(1 if is_primary else 0.5, reusable_bytes)
+        return self._is_full
+
+    def _check(self, reserve_fraction: float, reusable_bytes: int) -> None:
         try:
             space = measure_space(self._directory)
         except OSError as e:  # Keep the last result. A failed disk is detected by the next commit.
@@ -58,7 +63,7 @@ class DiskReserve:
         self.usable_bytes = free - reserve_fraction * reserve
         if free >= reserve // 4:
             free += reusable_bytes
-        self.is_full = free < reserve_fraction * reserve
+        self._is_full = free < reserve_fraction * reserve
         self.has_spare_space = free >= SPARE_FACTOR * reserve
 
 
