@@ -1,7 +1,7 @@
 """Find the Markdown pages of the repository and extract the examples from their code blocks.
 
 Pages are identified by their path relative to the repository root. Where a function takes a
-`heading`, it selects that `##` section, and an empty heading selects the whole page.
+heading, it selects that `##` or `###` section, and an empty heading selects the whole page.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SHELL_LANGUAGES = ("sh", "bash")
 # Commands that are skipped because the tests provide their own directory and environment.
 _SETUP_COMMANDS = ("cd ", "pip ", "python -m venv ", "python3 -m venv ", ". .venv/bin/activate")
 _HEADING_OR_BLOCK = re.compile(
-    r"^##? (?P<heading>[^\n]*)$|^ *```(?P<language>\w*)\n(?P<code>.*?)^ *```$",
+    r"^(?P<level>#{1,3}) (?P<heading>[^\n]*)$|^ *```(?P<language>\w*)\n(?P<code>.*?)^ *```$",
     re.MULTILINE | re.DOTALL,
 )
 
@@ -27,8 +27,14 @@ class CodeBlock:
     page: str
     line: int
     heading: str
+    subheading: str
     language: str
     text: str
+
+    @property
+    def sections(self) -> set[str]:
+        """The headings that select this block. The empty one stands for the whole page."""
+        return {"", self.heading, self.subheading}
 
 
 def all_pages() -> list[str]:
@@ -44,28 +50,31 @@ def all_pages() -> list[str]:
     return sorted(page.relative_to(ROOT).as_posix() for page in pages)
 
 
-def code_blocks(page: str) -> list[CodeBlock]:
-    """Return the code blocks of a page in order. Blocks inside list items are dedented."""
+def code_blocks(page: str, section: str = "") -> list[CodeBlock]:
+    """Return the code blocks of a section in order. Blocks inside list items are dedented."""
     text = (ROOT / page).read_text(encoding="utf-8")
-    heading, blocks = "", []
+    heading, subheading, blocks = "", "", []
     for match in _HEADING_OR_BLOCK.finditer(text):
-        if match["heading"]:
-            heading = match["heading"]
+        if match["level"] == "###":
+            subheading = match["heading"]
+        elif match["level"]:
+            heading, subheading = match["heading"], ""
         else:
             line = text.count("\n", 0, match.start()) + 1
             indent = match[0].index("`")
             code = re.sub(rf"^ {{0,{indent}}}", "", match["code"], flags=re.MULTILINE)
-            blocks.append(CodeBlock(page, line, heading, match["language"], code))
-    return blocks
+            blocks.append(CodeBlock(page, line, heading, subheading, match["language"], code))
+    return [block for block in blocks if section in block.sections]
 
 
-def python_program(page: str) -> str:
-    """Return the Python blocks of a page joined into one program."""
-    return "\n".join(block.text for block in code_blocks(page) if block.language == "python")
+def python_program(page: str, heading: str = "") -> str:
+    """Return the Python blocks of a section joined into one program."""
+    blocks = code_blocks(page, heading)
+    return "\n".join(block.text for block in blocks if block.language == "python")
 
 
 def _shell_blocks(page: str, heading: str) -> list[str]:
-    section = [block for block in code_blocks(page) if heading in ("", block.heading)]
+    section = code_blocks(page, heading)
     blocks = [block.text for block in section if block.language in SHELL_LANGUAGES]
     assert blocks, f"no shell blocks in {page} {heading}"
     return blocks

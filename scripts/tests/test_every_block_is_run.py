@@ -55,8 +55,8 @@ def references() -> set[tuple[str, str, str]]:
 
 
 def enclosing_sections(block: CodeBlock) -> set[tuple[str, str]]:
-    """Return the (page, heading) pairs that include a block: its section and its whole page."""
-    return {(block.page, block.heading), (block.page, "")}
+    """Return the (page, heading) pairs that include a block: its sections and its whole page."""
+    return {(block.page, heading) for heading in block.sections}
 
 
 @pytest.fixture(scope="module")
