@@ -32,7 +32,6 @@ from mesi_cache.vendor.nodekit.config.addresses import (
     with_scheme,
 )
 from mesi_cache.vendor.nodekit.config.settings import (
-    CLASSROOM_HELP,
     ConfigError,
     TlsFiles,
     bounded_int,
@@ -169,7 +168,6 @@ class Config(settings.NodeConfig):
         "only once).",
         default="lru",
     )
-    classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     dials: tuple[tuple[str, str], ...] = setting(
         _parse_dial,
         "Connect to a member through a proxy or tunnel, written as MEMBER=PROXY. May be repeated.",

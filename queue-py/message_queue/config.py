@@ -20,7 +20,6 @@ from message_queue.vendor.nodekit.config.addresses import (
     Address,
 )
 from message_queue.vendor.nodekit.config.settings import (
-    CLASSROOM_HELP,
     ConfigError,
     NodeConfig,
     bounded_int,
@@ -92,7 +91,6 @@ class Config(NodeConfig):
         "JSON file with queues, topics and their settings, which the node creates at startup.",
         default=None,
     )
-    classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     position: int = -1
 
     def __post_init__(self) -> None:

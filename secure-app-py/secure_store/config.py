@@ -22,20 +22,14 @@ from secure_store.vendor.nodekit.config.address_settings import (
 )
 from secure_store.vendor.nodekit.config.addresses import Address as Address
 from secure_store.vendor.nodekit.config.nat import NO_NAT, Nat
+from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
 from secure_store.vendor.nodekit.config.settings import (
-    BEHIND_NAT_HELP,
-    CLASSROOM_HELP,
-    LOG_LEVEL,
-    LOG_LEVEL_HELP,
-    REQUIRE_PREPARED_HELP,
+    common_setting,
     existing_file,
     one_of,
     path,
-    positive_int,
     setting,
-    yes_or_no,
 )
-from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
 from secure_store.vendor.nodekit.system import files, remedies
 
 ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
@@ -68,7 +62,7 @@ def _parse_url(text: str) -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config:
+class Config(settings.CommonConfig):
     """The validated settings of a node. Each `setting` field is a command-line flag."""
 
     node_id: str = setting(
@@ -170,10 +164,6 @@ class Config:
         default=None,
         default_text="<data_dir>/master.key",
     )
-    data_dir: Path = setting(
-        path, "Directory for this node's data.", default=None, default_text="data/<id>"
-    )
-    require_prepared_dir: bool = setting(yes_or_no, REQUIRE_PREPARED_HELP, default=False)
     audit_files: tuple[Path, ...] = setting(
         path,
         "Path of the audit log. Repeat the flag to write several copies.",
@@ -198,17 +188,10 @@ class Config:
         "as a Kubernetes API server.",
         default=(),
     )
-    behind_nat: bool = setting(yes_or_no, BEHIND_NAT_HELP, default=False)
-    max_body_bytes: int = setting(
-        positive_int, "Maximum size of a request body, in bytes.", default=2 << 20
-    )
-    log_format: str = setting(
-        one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
-    )
-    log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", classroom_default="lecture")
-    classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
+    max_body_bytes: int = common_setting("max_body_bytes", default=2 << 20)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         own_url = f"https://{self.addr}"
         settings.check_schemes(self, "https")
         if self.peers:
@@ -234,8 +217,6 @@ class Config:
         values["key"] = values["key"] or Path(DEFAULT_KEY)
         if self.issuer_proxy is not None:
             values["issuer_proxy"] = replace(self.issuer_proxy, direct_hosts=self.issuer_no_proxy)
-        if values["data_dir"] is None:
-            values["data_dir"] = Path("data") / self.node_id
         if not self.audit_files:
             values["audit_files"] = (self.data_dir / "audit" / "audit.log",)
         if len(set(self.audit_files)) != len(self.audit_files):

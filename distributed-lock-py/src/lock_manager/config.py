@@ -27,7 +27,6 @@ from lock_manager.vendor.nodekit.config.addresses import (
     parse_advertised_address,
 )
 from lock_manager.vendor.nodekit.config.settings import (
-    CLASSROOM_HELP,
     ConfigError,
     bounded_int,
     positive_int,
@@ -103,7 +102,6 @@ class Config(settings.NodeConfig):
         "run. Set it on every node. It has no effect on a cluster that has issued a token.",
         default=False,
     )
-    classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     heartbeat_ms: int = setting(
         positive_int,
         "Interval between the leader's heartbeats.",
