@@ -3,6 +3,12 @@
 repos:
   - repo: local
     hooks:
+      - id: nodekit
+        name: update the copies of nodekit (make nodekit)
+        entry: make nodekit
+        language: system
+        pass_filenames: false
+        always_run: true # A filter by file name would miss a deleted file.
       - id: style
         name: ruff, rules and formatting (make style)
         entry: make style
