@@ -16,7 +16,7 @@ PACKAGES = (
     "cache-py/mesi_cache",
     "secure-app-py/secure_store",
 )
-DIRECTORIES = ("api", "cli", "core", "node", "storage", "vendor/nodekit/client")
+DIRECTORIES = ("api", "cli", "client", "core", "node", "storage", "vendor/nodekit/client")
 # Internal modules that were deleted without a successor, mostly with the old peer protocols.
 DELETED = {
     "lock_manager.node.upgrade_gate",
@@ -49,6 +49,20 @@ def test_released_import_paths_work(package):
 )
 def test_package_has_the_names_of_the_module_that_it_replaced(package, name):
     assert getattr(import_module(package), name).__name__ == name
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        ("holds", "CallerClaim Hold acquire_wait_ms is_busy select_owned"),
+        ("nesting", "ClientHolds"),
+        ("owners", "Caller Lookup Owner calling_frame check_owner"),
+        ("selection", "LockHolds"),
+        ("statements", "PairedExit Statement take_statement"),
+    ],
+)
+def test_former_modules_of_the_lock_client_have_the_names_that_still_exist(module, names):
+    assert set(names.split()) <= set(vars(import_module(f"lock_manager.client.{module}")))
 
 
 def test_former_name_leads_to_the_module_itself():

@@ -17,6 +17,11 @@ MOVED_MODULES = {
     "api.timer_trace": ["node.timer_trace"],
     "api.upgrade_gate": [],  # Its only class was internal, and has no successor.
     "api.watches": ["node.watches"],
+    "client.holds": ["client.claims", "client.errors", "client.specs", "client.ownership.holds"],
+    "client.nesting": ["client.ownership.nesting"],
+    "client.owners": ["client.ownership.owners"],
+    "client.selection": ["client.ownership.selection"],
+    "client.statements": ["client.ownership.statements"],
     "command": ["cli.main"],
     "node.directory": ["node.lifecycle.closed_directory"],
     "node.disk_monitor": ["node.lifecycle.disk_monitor"],
