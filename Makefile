@@ -38,7 +38,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	security pins wheels shell workflows docs test coverage callers sim mutations teeth exercise story bench bench-environment figures \
+	bandit security pins wheels shell workflows docs test coverage callers sim mutations teeth exercise story bench bench-environment figures \
 	windows start stop demo pictures playground lab check
 
 help: ## Show this list.
@@ -75,8 +75,10 @@ types: $(LINT_READY) ## Type-check the packages, each main.py and the scripts wi
 layers: $(LINT_READY) ## Check the import rules: layers, pure cores and independent services.
 	PYTHONPATH=$(PYTHON_PATH) $(LINT) -c 'from importlinter.cli import lint_imports_command; lint_imports_command()'
 
-security: $(LINT_READY) ## Run bandit and pip-audit.
+bandit: $(LINT_READY) ## Check that each finding of bandit is justified.
 	$(LINT) .ci/bandit_findings.py
+
+security: bandit ## Run bandit and pip-audit.
 	$(LINT) .ci/vulnerabilities.py
 
 pins: ## Regenerate the pinned requirements: [ARGS="--upgrade"] [ARGS="--upgrade-package aiohttp"]

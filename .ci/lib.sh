@@ -7,6 +7,7 @@
 # TEST_WORKERS    Number of test processes. See scripts/test.sh.
 # PYTHON          Interpreter for a new .venv. Default: the system's, or an optimized build.
 # PORT_BASE       First port of the clusters.
+# CI_AUDIT        Set to "required" to fail if the audit of the dependencies has to be skipped.
 
 # shellcheck source-path=SCRIPTDIR source=../scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
@@ -218,10 +219,23 @@ install_python() {
   python_of "$1" >/dev/null || timed retry from_conda "python$1" "python=$1"
 }
 
+# audit_dependencies COMMAND...: run the audit, and record a skip if it could not check every pin.
+# This is no `step`, so that a resumed run reports the skip again.
+audit_dependencies() {
+  local code=0
+  CI_AUDIT=required "$@" || code=$?
+  if [ "$code" = 3 ] && [ "${CI_AUDIT:-}" != required ]; then
+    skip "the audit of the dependencies" "pip-audit could not look up every pinned version"
+  else
+    return "$code"
+  fi
+}
+
 lint() {
   local target
   timed preinstall .run/lint "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}" .ci/requirements.txt docs/site/requirements.txt
-  for target in style types layers security shell; do step make "$target"; done
+  for target in style types layers bandit shell; do step make "$target"; done
+  timed audit_dependencies .run/lint/bin/python .ci/vulnerabilities.py
   command -v actionlint >/dev/null || timed retry from_conda actionlint actionlint=1.7.12
   PATH=$PATH:$ROOT/.run/actionlint/bin step_with actionlint make workflows
 }

@@ -3,14 +3,18 @@
 pip-audit also reports "no known vulnerabilities" for versions that its service does not know. This
 script lists those versions as not audited instead.
 
-The exit code is 1 if a vulnerability is found. It is 3 if some versions were not audited and
-CI_AUDIT=required is set, and 0 otherwise.
+Intel Macs need an old `cryptography`, because later versions have no wheel for them. That pin
+cannot be upgraded, so its vulnerabilities are only warnings. SECURITY.md documents this exception.
+
+The exit code is 1 if any other pin has a vulnerability. It is 3 if some versions were not audited
+and CI_AUDIT=required is set, and 0 otherwise.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -18,25 +22,27 @@ from itertools import groupby, zip_longest
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-DIRECTORIES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py", "testkit", ".ci")
+DIRECTORIES = ("*-py", "testkit", "testkit/bench", "docs/site", ".ci")
+INTEL_MAC_LINE = re.compile(
+    r"cryptography==\S+ ; platform_machine == 'x86_64' and sys_platform == 'darwin'"
+)
 
 
-def pins() -> list[str]:
-    """Return each pinned requirement once, without environment markers, to cover all platforms."""
-    lines = [
-        line
+def pins() -> dict[str, bool]:
+    """Map each pin of any platform to whether it is only the exception for Intel Macs."""
+    lines = {
+        line.strip()
         for directory in DIRECTORIES
-        for file in (ROOT / directory).glob("requirements*.txt")
+        for file in ROOT.glob(f"{directory}/requirements*.txt")
         for line in file.read_text().splitlines()
-    ]
-    return sorted(
-        {
-            line.partition(";")[0].strip()
-            for line in lines
-            # A local version is not a real package. See PYTHON_CHECK in pins.py.
-            if line.strip() and not line.startswith("#") and "==0+" not in line
-        }
-    )
+    }
+    is_exception: dict[str, bool] = {}
+    for line in lines:
+        # A local version is not a real package. See PYTHON_CHECK in pins.py.
+        if line and not line.startswith("#") and "==0+" not in line:
+            pin = line.partition(";")[0].strip()
+            is_exception[pin] = is_exception.get(pin, True) and bool(INTEL_MAC_LINE.fullmatch(line))
+    return is_exception
 
 
 def split_by_version(requirements: list[str]) -> list[list[str]]:
@@ -45,8 +51,8 @@ def split_by_version(requirements: list[str]) -> list[list[str]]:
     return [[pin for pin in batch if pin] for batch in zip_longest(*packages)]
 
 
-def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
-    """Return the vulnerabilities, the packages that were not audited, and why they were not."""
+def audit(requirements: list[str]) -> tuple[list[tuple[str, str]], list[str], str]:
+    """Return each vulnerable pin with its advisory, the unaudited packages, and the reason."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "requirements.txt"
         path.write_text("\n".join(requirements) + "\n")
@@ -59,8 +65,10 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
         error = (result.stderr.strip().splitlines() or ["no output"])[-1]
         return [], requirements, error
     vulnerable = [
-        f"{dependency['name']} {dependency['version']}: {vulnerability['id']}, "
-        f"fixed in {vulnerability['fix_versions'] or 'no version'}"
+        (
+            f"{dependency['name']}=={dependency['version']}",
+            f"{vulnerability['id']}, fixed in {vulnerability['fix_versions'] or 'no version'}",
+        )
         for dependency in dependencies
         for vulnerability in dependency.get("vulns", ())
     ]
@@ -70,19 +78,20 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
 
 def main() -> int:
     """Print the result of the audit, and return the exit code."""
-    requirements = pins()
-    results = [audit(batch) for batch in split_by_version(requirements)]
-    vulnerable = [line for lines, _, _ in results for line in lines]
+    is_exception = pins()
+    results = [audit(batch) for batch in split_by_version(sorted(is_exception))]
+    findings = [finding for batch_findings, _, _ in results for finding in batch_findings]
     skipped = [name for _, names, _ in results for name in names]
     reason = next((reason for _, names, reason in results if names), "")
-    for line in vulnerable:
-        print(f"VULNERABLE: {line}")
+    for pin, advisory in findings:
+        label = "WARNING, only on Intel Macs" if is_exception.get(pin) else "VULNERABLE"
+        print(f"{label}: {pin}: {advisory}")
     if skipped:
-        print(f"NOT AUDITED, so not known to be clean: {len(skipped)} of {len(requirements)} pins")
+        print(f"NOT AUDITED, so not known to be clean: {len(skipped)} of {len(is_exception)} pins")
         print(f"  {' '.join(skipped)}: {reason}")
     else:
-        print(f"pip-audit: {len(requirements)} pins looked up, {len(vulnerable)} vulnerabilities")
-    if vulnerable:
+        print(f"pip-audit: {len(is_exception)} pins looked up, {len(findings)} vulnerabilities")
+    if not all(is_exception.get(pin) for pin, _ in findings):
         return 1
     return 3 if skipped and os.environ.get("CI_AUDIT") == "required" else 0
 

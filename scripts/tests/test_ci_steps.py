@@ -1,4 +1,4 @@
-"""The release run resumes after a failed step, and the lists of CI's tests name existing files."""
+"""CI resumes after a failed step, reports an incomplete audit, and lists only existing tests."""
 
 import subprocess
 import sys
@@ -41,6 +41,35 @@ def test_resumed_run_starts_at_the_failed_step(tmp_path, failing, repeated):
     assert resumed.returncode == 0, resumed.stderr
     assert calls[::2] == ["install", *repeated]
     assert "broken work first" in resumed.stdout.partition("was resumed")[2]
+
+
+AUDIT = """
+set -euo pipefail
+. .ci/lib.sh
+git() { echo revision; }
+audit() { [ "$CI_AUDIT" = required ] && return "$AUDIT_EXIT_CODE"; }
+open_logs "$LOGS"
+timed audit_dependencies audit
+print_summary
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="CI runs in bash")
+@pytest.mark.parametrize(
+    ("audit_code", "setting", "exit_code", "summary"),
+    [
+        (0, "", 0, "0 steps skipped"),
+        (3, "", 0, "1 steps skipped\n### skipped the audit"),
+        (3, "required", 3, ""),
+        (1, "", 1, ""),
+    ],
+)
+def test_incomplete_audit_counts_as_skipped(tmp_path, audit_code, setting, exit_code, summary):
+    variables = [f"LOGS={tmp_path}", f"AUDIT_EXIT_CODE={audit_code}", f"CI_AUDIT={setting}"]
+    command = ["env", *variables, "bash", "-c", AUDIT]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == exit_code, result.stderr
+    assert summary in result.stdout
 
 
 @pytest.mark.parametrize(

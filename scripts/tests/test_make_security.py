@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
 import subprocess
 from pathlib import Path
 from types import ModuleType
@@ -50,7 +51,7 @@ VULNERABLE = {"name": "x", "version": "1", "vulns": [{"id": "CVE-1", "fix_versio
     [
         (audit_report(CLEAN), 0, "0 vulnerabilities"),
         (audit_report(CLEAN, SKIPPED), 0, "NOT AUDITED"),
-        (audit_report(SKIPPED, VULNERABLE), 1, "VULNERABLE: x 1: CVE-1"),
+        (audit_report(SKIPPED, VULNERABLE), 1, "VULNERABLE: x==1: CVE-1"),
         ("Traceback", 0, "no route"),
         ("", 0, "NOT AUDITED"),
     ],
@@ -70,10 +71,41 @@ def test_unaudited_package_fails_if_audit_is_required(monkeypatch, capsys) -> No
     assert run_audit(monkeypatch, capsys, audit_report(CLEAN))[0] == 0
 
 
+@pytest.mark.parametrize(
+    ("is_for_intel_macs", "expected_code", "label"),
+    [(True, 0, "WARNING"), (False, 1, "VULNERABLE")],
+)
+def test_only_the_pin_for_intel_macs_may_be_vulnerable(
+    monkeypatch, capsys, is_for_intel_macs, expected_code, label
+) -> None:
+    (version,) = (
+        pin.partition("==")[2]
+        for pin, is_exception in load_ci_script("vulnerabilities").pins().items()
+        if pin.startswith("cryptography==") and is_exception == is_for_intel_macs
+    )
+    finding = VULNERABLE | {"name": "cryptography", "version": version}
+    exit_code, output = run_audit(monkeypatch, capsys, audit_report(finding))
+    assert exit_code == expected_code
+    assert re.match(rf"{label}.* cryptography=={version}: CVE-1", output)
+    assert run_audit(monkeypatch, capsys, audit_report(finding, VULNERABLE))[0] == 1
+
+
+def test_pin_that_another_platform_shares_is_no_exception(monkeypatch, tmp_path) -> None:
+    vulnerabilities = load_ci_script("vulnerabilities")
+    monkeypatch.setattr(vulnerabilities, "ROOT", tmp_path)
+    marker = "platform_machine == 'x86_64' and sys_platform == 'darwin'"
+    (tmp_path / ".ci").mkdir()
+    lines = [f"{pin} ; {marker}" for pin in ("cryptography==1", "cryptography==2", "x==1")]
+    (tmp_path / ".ci/requirements.txt").write_text("\n".join([*lines, "cryptography==1"]))
+    expected = {"cryptography==1": False, "cryptography==2": True, "x==1": False}
+    assert vulnerabilities.pins() == expected
+
+
 def test_pins_come_from_all_requirements_files() -> None:
     pins = load_ci_script("vulnerabilities").pins()
     assert any(pin.startswith("cryptography==") for pin in pins)
     assert any(pin.startswith("uvloop==") for pin in pins)
+    assert any(pin.startswith("mkdocs==") for pin in pins)
     assert all("==" in pin for pin in pins)
 
 
