@@ -14,6 +14,7 @@ from lock_manager.core.locks.replies import (
     KindMismatch,
     LeaseLost,
     LockBusy,
+    Malformed,
     NotHeld,
     Released,
     ReleasedMany,
@@ -43,6 +44,13 @@ def test_only_compatible_requests_are_held_together(
     locks.acquire_token("ann", first)
     reply = locks.acquire("bob", second, wait_ms=0)
     assert isinstance(reply, Acquired if compatible else LockBusy)
+
+
+@pytest.mark.parametrize("requests", [(), ("a", "a"), ("a:s", "b", "a"), ("a:4/3",), ("a:0/3",)])
+def test_invalid_acquire_in_the_log_changes_nothing(locks: MachineDriver, requests) -> None:
+    """The HTTP API rejects these requests first, but the state machine must not rely on that."""
+    assert isinstance(locks.acquire("ann", *requests), Malformed)
+    assert locks.holders("a") == locks.holders("b") == locks.queue("a") == []
 
 
 def test_busy_reply_lists_holders(locks: MachineDriver) -> None:

@@ -187,6 +187,23 @@ def test_removed_node_is_notified_of_commit_and_then_dropped() -> None:
     assert {peer.node_id for peer in core.progress()} == {2}
 
 
+@pytest.mark.parametrize(
+    ("change", "argument", "reason"),
+    [
+        (RaftCore.add, Member(node_id=3), RejectReason.ALREADY_MEMBER),
+        (RaftCore.update, Member(node_id=4, name="d"), RejectReason.UNKNOWN_MEMBER),
+        (RaftCore.remove, 4, RejectReason.UNKNOWN_MEMBER),
+    ],
+)
+def test_change_that_does_not_fit_the_members_is_rejected(change, argument, reason) -> None:
+    core = make_leader()
+    core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=1), 0)
+    settle(core)
+    assert change(core, argument) == Rejected(reason)
+    assert core.configuration == MEMBERS
+    assert core.drain().persist is None
+
+
 def test_unresponsive_removed_node_is_dropped_after_timeout() -> None:
     core = make_leader()
     core.remove(3)
