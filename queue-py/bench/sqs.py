@@ -27,7 +27,7 @@ from math import nan
 from pathlib import Path
 from statistics import median
 from time import perf_counter
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import import_paths  # noqa: F401
 from systems import QueueCluster, Session, System, read_cpu_time_s, wait_for_port
@@ -147,7 +147,6 @@ class Moto(System):
     """moto's SQS server, which runs in one process and keeps everything in memory."""
 
     name = "moto"
-    durable = False
 
     def __init__(self, root: Path, port: int) -> None:
         super().__init__(root)
@@ -168,13 +167,6 @@ class Moto(System):
     async def connect(self) -> SqsSession:
         """Open a session."""
         return SqsSession(f"127.0.0.1:{self._port}", reconnects=True)
-
-    async def count_ready(self) -> int:
-        """Return the approximate number of messages."""
-        response: Any = await self._call(
-            "GetQueueAttributes", QueueUrl="bench", AttributeNames=["All"]
-        )
-        return int(response["Attributes"]["ApproximateNumberOfMessages"])
 
     async def _call(self, action: str, **fields: object) -> dict[str, object]:
         with closing(await self.connect()) as session:

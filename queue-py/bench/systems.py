@@ -20,7 +20,7 @@ import import_paths  # noqa: F401
 
 from testkit.bench.lean_client import LeanClient
 
-MAIN = Path(os.environ.get("QUEUE_MAIN", Path(__file__).resolve().parents[1] / "main.py"))
+MAIN = Path(__file__).resolve().parents[1] / "main.py"
 QUEUE = b"bench"
 START_TIMEOUT_S = 90.0
 
@@ -65,10 +65,6 @@ class System(ABC):
     @abstractmethod
     async def connect(self) -> Session:
         """Open a client session."""
-
-    @abstractmethod
-    async def count_ready(self) -> int:
-        """Return the number of ready messages."""
 
     def launch(self, command: list[str], log: str, env: dict[str, str] | None = None) -> None:
         """Start a process that belongs to this system."""
@@ -192,11 +188,6 @@ class QueueCluster(System):
     async def connect(self) -> Session:
         """Open a session with the queue's owner."""
         return _HttpSession(await LeanClient.connect(self.owner), self.queue)
-
-    async def count_ready(self) -> int:
-        """Return the number of ready messages, or -1 if the owner does not respond."""
-        details = _get(self.owner, f"/queues/{self.queue.decode()}")
-        return int(details["ready"]) if details else -1
 
     def owner_pid(self) -> int:
         """Return the process ID of the queue's owner."""

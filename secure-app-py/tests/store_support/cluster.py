@@ -6,7 +6,6 @@ import asyncio
 import io
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -190,11 +189,6 @@ def run_command(root: Path, *args: str, **environment: str) -> subprocess.Comple
 def json_body(value: Any) -> bytes:
     """Encode a value as JSON."""
     return json.dumps(value).encode()
-
-
-def remove_tree(path: Path) -> None:
-    """Delete a directory recursively."""
-    shutil.rmtree(path)
 
 
 def files_under(path: Path) -> list[Path]:

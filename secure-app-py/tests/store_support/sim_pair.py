@@ -42,7 +42,6 @@ class PairHarness(Harness[SimNode]):
         ] = []  # (payload, epoch, seq, degraded)
         self.durable_hashes: dict[str, set[bytes]] = {name: set() for name in world.names}
         self.visible_hash: dict[int, bytes] = {}
-        self.last_visible: dict[str, int] = {}
         self.nodes_with_replica_flag = {"A"}  # The nodes that are started with --replica.
         self.has_forced_promotion = False
         self.newest_epoch = 0
