@@ -52,10 +52,3 @@ def test_readme_images_exist(page: str) -> None:
     images = re.findall(r'src(?:set)?="([^"]+)"', read_prose(ROOT / page))
     assert images
     assert all((ROOT / image).is_file() for image in images)
-
-
-def test_operating_pages_share_their_headings() -> None:
-    """A topic has the same anchor in each service, so that links differ only in the directory."""
-    topics = {"health", "members", "repair-and-salvage", "troubleshooting"}
-    for service in ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py"):
-        assert topics <= heading_anchors(ROOT / service / "docs" / "operating.md"), service

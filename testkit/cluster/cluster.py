@@ -229,7 +229,10 @@ class Cluster:
         self.nodes[index].kill()
 
     def power_cut(self) -> None:
-        """Kill all nodes simultaneously with SIGKILL."""
+        """Kill all nodes simultaneously with SIGKILL.
+
+        Unlike a real power cut, this keeps unsynced data. Only the simulations discard that.
+        """
         for node in self.nodes:
             node.kill_nowait()
         for node in self.nodes:

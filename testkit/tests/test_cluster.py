@@ -62,7 +62,7 @@ async def can_reach(cluster: Cluster, source: int, target: int, timeout_ms: int 
         return bool(reply.json["reached"])
 
 
-async def test_data_survives_kill_and_power_cut(tmp_path: Path) -> None:
+async def test_data_survives_killing_one_node_and_all_nodes(tmp_path: Path) -> None:
     async with Cluster(node_argv, 2, root=tmp_path) as cluster:
         async with cluster.client(0) as client:
             first = await client.post("/increment", {})

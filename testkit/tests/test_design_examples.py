@@ -1,6 +1,6 @@
 """The worked examples of the design pages agree with the code, the lessons and the stories.
 
-Each test computes the facts of an example, so a failure shows the text that the page needs.
+Each test computes the facts of an example, and leaves the wording around them free.
 """
 
 from __future__ import annotations
@@ -25,6 +25,10 @@ def read_student_part(service):
     return " ".join(student_part.split())
 
 
+def has_sentence_with(page, *facts):
+    return any(all(fact in sentence for fact in facts) for sentence in page.split(". "))
+
+
 def format_row(*cells):
     return f"| {' | '.join(map(str, cells))} |"
 
@@ -43,9 +47,9 @@ def test_wait_for_graph_matches_lesson(capsys):
     assert set(re.findall(r"\((\w+) holds (\w+)\)", page)) == {hold[::-1] for hold in holds}
     drawn_edges = re.findall(r"(\w+)\([\w ]+\) -->\|waits for (\w+)\| (\w+)", page)
     assert set(drawn_edges) == set(edge.findall(before))
-    assert f"the cycle {cycle.replace('->', '→')}." in page
     ((waiter, _, holder),) = edge.findall(after)
-    assert f"remaining edge is {waiter} → {holder}." in page
+    paths = re.findall(r"\w+(?: → \w+)+", page)
+    assert paths == [cycle.replace("->", "→"), f"{waiter} → {holder}"]
 
 
 def test_small_ring_matches_code():
@@ -53,7 +57,7 @@ def test_small_ring_matches_code():
     for node, name in enumerate(queues.NODES[:3]):
         for point in range(2):
             assert f"{name} {format_angle(f'node/{node}/{point}')}" in page
-    assert f"points at {format_angle('node/3/1')} and {format_angle('node/3/0')}" in page
+    assert has_sentence_with(page, "nodeD", format_angle("node/3/0"), format_angle("node/3/1"))
 
     rings = [HashRing(range(node_count), 2, 3) for node_count in (3, 4)]
     for queue in ("orders", "logs", "emails"):
@@ -75,8 +79,8 @@ def test_shares_of_ring_match_code(virtual_nodes):
 def test_moved_queues_match_lesson(capsys):
     queues.add_node_to_ring()
     on_ring, by_modulo = re.findall(r"hash (?:ring|% n) +(\d+%)", capsys.readouterr().out)
-    claim = f"{on_ring} of {queues.QUEUE_COUNT:,} queues, compared with {by_modulo}"
-    assert claim in read_student_part("queue")
+    page = read_student_part("queue")
+    assert has_sentence_with(page, on_ring, f"{queues.QUEUE_COUNT:,}", by_modulo)
 
 
 def test_mesi_states_match_story():

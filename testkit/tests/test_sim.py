@@ -400,17 +400,22 @@ def test_requests_wait_for_paused_node_and_are_lost_on_dead_node() -> None:
     assert observed == [False, 1, TIMED_OUT]
 
 
-def test_dead_incarnation_cannot_send_or_set_timers() -> None:
+def test_dead_incarnation_cannot_send_or_set_timers(monkeypatch) -> None:
+    received, due_timers = [], []
+    monkeypatch.setattr(ToyNode, "on_message", lambda node, source, text: received.append(text))
+    monkeypatch.setattr(World, "timer_due", lambda world, host, name: due_timers.append(name))
+
     async def script(world: World[ToyNode]) -> None:
-        old_incarnation = world.nodes["a"]
+        dead_host = world.nodes["a"].host
         world.crash("a")
         world.start("a")
-        old_incarnation.host.set_timer("beat", 1)
-        old_incarnation.host.send("b", "sent after the crash")
-        assert world.nodes["a"] is not old_incarnation
-        world.coverage.hit("script_ran")
+        for name, host in (("dead", dead_host), ("alive", world.nodes["a"].host)):
+            host.set_timer(name, 1)
+            host.send("b", name)
 
-    run(scripted_scenario(script), 1).coverage.require("script_ran")
+    run(scripted_scenario(script), 1)
+    assert received == ["alive"]
+    assert set(due_timers) == {"alive", "broadcast"}
 
 
 def test_livelock_and_node_exception_fail_the_run() -> None:

@@ -59,7 +59,7 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
 
 
 @pytest.mark.full
-async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path) -> None:
+async def test_killing_all_nodes_preserves_holders_tokens_and_leases(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         token = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]

@@ -53,7 +53,7 @@ def message_number(message: dict[str, str]) -> int:
     return int(message["body"].partition("/")[0])
 
 
-async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
+async def test_backlog_larger_than_memory_keeps_order_after_all_nodes_are_killed(
     tmp_path: Path,
 ) -> None:
     """The nodes have 1 MB of memory for 5 MB of messages, and restart from a snapshot."""
