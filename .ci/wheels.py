@@ -19,7 +19,7 @@ sys.path.insert(0, str(ROOT / "scripts"))
 
 from interpreter import MIN_PYTHON, NEWEST_TESTED_PYTHON  # noqa: E402 - scripts/ is not a package
 
-# The platforms of the README and docs/platforms.md.
+# The platforms of the README and docs/running.md.
 SYSTEMS = ("manylinux_2_28", "apple-darwin", "pc-windows-msvc")
 PROCESSORS = ("x86_64", "aarch64")
 OLDEST_MACOS = "12.0"

@@ -52,3 +52,13 @@ def test_readme_images_exist(page: str) -> None:
     images = re.findall(r'src(?:set)?="([^"]+)"', read_prose(ROOT / page))
     assert images
     assert all((ROOT / image).is_file() for image in images)
+
+
+@pytest.mark.parametrize("name", ["README", "LEARN"])
+def test_translation_has_the_same_sections_and_links(name: str) -> None:
+    def outline(page: str) -> tuple[list[str], set[str]]:
+        text = read_prose(ROOT / page)
+        targets = re.findall(r"\]\((?!#|README|LEARN)([^)\s]+)\)", text)
+        return re.findall(r"^#+", text, re.MULTILINE), set(targets)
+
+    assert outline(f"{name}.id.md") == outline(f"{name}.md")

@@ -127,7 +127,7 @@ def test_powershell_examples_in_manuals(
     results, python_calls = run_blocks(PWSH, argument_passing, root, port_base, tmp_path)
     blocks = collect_blocks()
     pages = [block.location.partition(":")[0] for block in blocks]
-    assert {"docs/running.md", "docs/windows.md"} <= set(pages)
+    assert pages.count("docs/running.md") == 2  # Other ports, and stopping on Windows.
     for service in ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py"):
         assert pages.count(f"{service}/README.md") == 2  # The installation and the start.
     for block in blocks:

@@ -33,10 +33,13 @@ def test_shop_runs_on_the_started_clusters(tmp_path):
 
 
 def test_readme_scripts_and_lock_example(checkout):
-    start, demo, test, stop, compose = shell_lines("README.md")
-    assert shell_lines("README.id.md") == [start, demo, test, stop, compose]
+    start, demo, test, stop = shell_lines("README.md")
+    assert shell_lines("README.id.md") == [start, demo, test, stop]
+    assert shell_lines("docs/running.md", "Run the services on one machine") == [start, demo, test, stop]
     # test_containers.py runs this command.
-    assert [compose] == shell_lines("deploy/containers.md", "Start all four clusters")
+    (compose,) = shell_lines("deploy/containers.md", "Start all four clusters")
+    for page in ("README.md", "README.id.md"):
+        assert f"`{compose}`" in (ROOT / page).read_text("utf-8")
     # On a busy machine, the default lease could expire and turn a documented hit into a miss.
     checkout.shell(start, MESI_CACHE_LEASE_MS="6000")
     code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
@@ -56,7 +59,7 @@ def test_readme_scripts_and_lock_example(checkout):
 
 
 def test_port_base_example(checkout):
-    (start,) = shell_lines("docs/running.md", "Starting and stopping with the scripts")
+    (start,) = shell_lines("docs/running.md", "Use other ports")
     base = checkout.port_base + 100
     assert f"127.0.0.1:{base}" in checkout.shell(start.replace("18000", str(base)))
     checkout.shell("./scripts/stop.sh lock")
