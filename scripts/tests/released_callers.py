@@ -56,7 +56,7 @@ EXCLUSIONS = {
     ),
     "0.3.0/cluster/test_lock_objects.py::"
     "test_interleaved_blocks_in_one_thread_end_their_own_holds[options1]": (
-        "Generators that were started with `next` share no hold. See docs/upgrading.md, 0.4.0."
+        "Generators that were started with `next` share no hold. See CHANGELOG.md, 0.4.0."
     ),
     "0.4.0/sim/test_client_cases.py::test_delayed_release_does_not_affect_newer_hold": (
         "The server's LockNode.submit no longer exists. 0.5.0 has the same test."

@@ -1,4 +1,4 @@
-"""The logs of real clusters that are restarted under traffic, as docs/restarting.md describes."""
+"""The logs of real clusters that are restarted under traffic, as docs/upgrading.md describes."""
 
 from __future__ import annotations
 
