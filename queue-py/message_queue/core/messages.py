@@ -18,6 +18,7 @@ The core uses these terms:
   its `Put`.
 * span: A tuple (epoch, first, last) that stands for an inclusive range of LSNs.
 * context: The LSNs of all records that a replica has stored. The context covers those LSNs.
+* dedupe mark: The stored record of a `dedupe_id`.
 * held: A put is held from the time that it is stored until it is acked.
 * seal: The state with which a new leader starts its epoch. It closes all earlier epochs.
 * ring: The versioned list of members. An integer field named `ring` holds a version number.
