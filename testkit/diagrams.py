@@ -3,6 +3,8 @@
 A diagram follows a comment such as `<!-- story: election 3 4 -->`, which names a story and the
 parts to draw. Each caption of the story starts a part. To add a diagram, write only the comment and
 run this command.
+
+After a redraw, check the text around each changed diagram.
 """
 
 from __future__ import annotations

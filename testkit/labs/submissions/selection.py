@@ -3,6 +3,9 @@
 A Python file is a candidate for one of the lab's files if it defines that file's functions, or if
 its name contains that file's name. `_Candidate.rank` orders the candidates. If the best ones
 differ, the submission is not graded.
+
+The student's own work is preferred to an unchanged file or a copy of the solution. Next, the path
+that best matches the original wins, so `election.py` is chosen instead of `election_final.py`.
 """
 
 from __future__ import annotations
