@@ -2,6 +2,15 @@
 
 Some work grows with the stored data or with the writes that a node has missed. An empty cluster
 hides that work, so each service has a data set of a realistic size.
+
+* The lock manager has 30,000 held locks, whose leases the client renews. Its single writes acquire
+  and release other locks.
+* The queue has 300,000 messages in 8 queues. Its single writes send one message at a time to each
+  of 64 other queues, and all of those messages are then consumed.
+* The cache has 300,000 keys, and the store has 100,000 secrets. Their single writes replace
+  preloaded values.
+
+The single writes are those that a stopped node misses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands in the guided tour (LEARN.md) and in the classroom manual work."""
+"""The commands in the guided tour (LEARN.md), the classroom manual and testkit's README work."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ def test_tour_uses_only_stories_and_lessons() -> None:
 def documented_commands() -> list[str]:
     """Return the distinct commands. The exercises are slow, so another module runs them."""
     commands = [line for page in ("LEARN.md", "docs/classroom.md") for line in shell_lines(page)]
+    commands += shell_lines("testkit/README.md", "Run a simulation")
     commands.remove("make playground")  # It runs until it is stopped, and has its own test.
     return [command for command in dict.fromkeys(commands) if "exercise" not in command]
 

@@ -8,7 +8,15 @@ A service implements `adapter.Adapter`. A test then runs a generated scenario or
     run_scenario(QueueAdapter, Scenario("three", steps), tmp_path)
 
 Every run begins with a ready cluster that has data. It ends by undoing all mistakes, and requires
-that the cluster recovers.
+that the cluster recovers. Apart from the five limits in `ground_truth`, a run fails in these cases:
+
+* `wrong response`: A response lacks an acknowledged write, or contains another cluster's data.
+* `last copy destroyed`: A node has removed a value that no other directory holds.
+* `false readiness`: A node fails requests for 15 s while it is ready, or a clone is ready.
+* `intact quorum unavailable`: Enough intact nodes are running, but they do not become ready.
+* `no recovery`: The cluster does not serve after all mistakes are undone and the named remedies are
+  applied.
+* `poor salvage`: Accepting a loss has discarded most of the intact values too.
 
 Modules:
     steps: The vocabulary of scenarios.

@@ -1,4 +1,9 @@
-"""The check that no outage lasts longer than the manuals state."""
+"""The check that no outage lasts longer than the manuals state.
+
+Two kinds of time do not count toward an outage. One is the downtime that a procedure requires, such
+as a restore, which ends when the nodes are ready. The other is a stall, in which the overloaded
+machine delayed the rehearsal's own timer by more than 0.1 s.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""The check that memory, file descriptors, threads and disk use stay level."""
+"""The check that memory, file descriptors, threads and disk use stay level.
+
+A node's memory and connections depend on the data that it serves. With `--preload`, the growth of
+its process therefore counts only above the level of the service's largest node after the missed
+writes. The same applies to the cache's disks, because its files stay larger after a failover.
+
+With `--preload`, the disk check can fail without a leak if the queue is restored early in the run,
+as with seed 625. A restored node uses 39 MiB, whereas its replacement uses 62 to 64 MiB.
+"""
 
 from __future__ import annotations
 

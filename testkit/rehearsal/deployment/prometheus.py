@@ -1,4 +1,10 @@
-"""A real Prometheus that scrapes all nodes and evaluates deploy/alerts.yml."""
+"""A real Prometheus that scrapes all nodes and evaluates deploy/alerts.yml.
+
+Some rules wait for up to an hour. Prometheus therefore also evaluates a copy of each rule that
+waits for a minute or more. The copy has the same expression, the label `wait="shortened"` and
+`for: 5s`. The report lists the alerts of which only the copy fired. deploy/alerts_test.yml tests
+the rules with their real waiting times.
+"""
 
 from __future__ import annotations
 
