@@ -78,8 +78,10 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     """A synchronous client for a lock manager cluster.
 
     Create one client and share it across the application. A `with` block around it is optional,
-    because the client releases its locks at interpreter exit. `inner` returns an asyncio client for
-    the same cluster, which has its own ID.
+    because the client releases its locks at interpreter exit. Leaving such a block releases only
+    the locks that the same caller took with `acquire`, so it never disturbs another thread.
+
+    `inner` returns an asyncio client for the same cluster, which has its own ID.
     """
 
     def holders(self, name: str) -> list[Holder]:

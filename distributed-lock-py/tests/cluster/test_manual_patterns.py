@@ -1,4 +1,4 @@
-"""Run the patterns in docs/owners.md against a real cluster."""
+"""Run the handover patterns in docs/python.md against a real cluster."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ import lock_manager
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-PAGE = Path(__file__).parents[2] / "docs/owners.md"
-BACKGROUND_TASK, WEBSOCKET, POOL = re.findall(
-    r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL
-)
+PAGE = Path(__file__).parents[2] / "docs/python.md"
+SECTION = PAGE.read_text(encoding="utf-8").split("\n## Hand a lock to other code\n")[1]
+BACKGROUND_TASK, WEBSOCKET, POOL = re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
 
 
 @pytest.fixture

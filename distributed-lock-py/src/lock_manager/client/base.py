@@ -47,7 +47,8 @@ class BaseClient(ABC, Generic[L]):
             urls: The addresses of one or more nodes, as a list or a comma-separated string. The
                 other nodes are discovered. Default: `$LOCK_MANAGER_URL`, or `127.0.0.1:8000`.
             client_id: The ID under which locks are held. The default consists of the host name, the
-                process ID and a random part. Two clients must never use the same ID.
+                process ID and a random part. Two clients must never use the same ID. When several
+                callers request one lock, some of them use the ID `<client_id>.<suffix>`.
             persist_s: The earlier spelling of `timeout`.
             ssl: The earlier spelling of `tls`.
             token: The bearer token, or a function that returns the current one. Default:
@@ -139,6 +140,40 @@ class BaseClient(ABC, Generic[L]):
 
         Raises:
             InvalidArgument: An argument is invalid.
+
+        Reentry:
+            A reentrant request shares only a hold that is already granted. Two concurrent requests
+            of one owner take turns, so acquire the outer hold before you start the tasks that
+            reenter it. The inner request cannot add `min_hold`, `value` or `permits`.
+
+            Reentry does not convert a lock. An exclusive request after a shared one waits for that
+            hold, and a shared request inside an exclusive hold stays exclusive.
+
+        Default owners:
+            Without `owner`, the client infers from the call stack which code belongs to one job,
+            and for loops from the bytecode. That is tested up to Python 3.15. On a later version,
+            the client logs one warning when it reads bytecode. Prefer `owner` to relying on these
+            rules. The following code shares a hold:
+
+            * A block on a `contextmanager` helper or an `ExitStack`.
+            * Flask's `before_request` hooks, or Django's synchronous middleware, and their view.
+            * A generator that holds the lock, on whichever thread resumes it.
+            * The body of a `for` loop that starts such a generator, or its caller once it has
+              finished.
+
+            The following code does not:
+
+            * Code that only calls `next` on such a generator.
+            * The next job of a pool. A loop counts as a pool unless it calls the function by name,
+              or lists it as in `for step in (begin, work)`.
+            * Code that receives an exit stack from `pop_all()`, except in an `__enter__` method.
+            * Another greenlet or task. Before Python 3.12, `asyncio.wait_for` starts a task.
+
+            If a reentrant request cannot share a hold of its own thread or task, the client
+            immediately logs a warning that recommends `owner=`. The request then waits like any
+            other. While a suspended generator shares a block's hold, further requests in that block
+            raise `NestedLock`. If a function returns while its hold continues, its variables may
+            stay alive until the next renewal.
         """
         options = specs.build_options(
             wait=wait,

@@ -148,6 +148,11 @@ class Lock(LookupTarget):
     `with` yields a `LockHandle`. If the lock was lost, the block raises `LeaseLost` when it ends,
     unless it is raising another exception. Entering the block raises `LockHeld`, `LockTimeout`,
     `DeadlockDetected`, `Refused` or `Unavailable` if the lock cannot be acquired.
+
+    If a suspended generator is dropped while it holds the lock, the garbage collector releases the
+    lock. FastAPI does that when a client disconnects from a streaming response. While a suspended
+    generator holds a lock, the client therefore runs the collector after renewing the lease, using
+    at most 2% of the time. It does not do so after `gc.disable()`, or for a lock with `owner=`.
     """
 
     def __init__(
@@ -172,6 +177,7 @@ class Lock(LookupTarget):
         """The handle of the caller's hold, with its fencing token, or None if there is no hold.
 
         Inside a function that this lock decorates, it is the handle of the current call.
+        Otherwise, the rules of `lock_manager.Lock.held` select the hold.
 
         Raises:
             AmbiguousHold: The caller has no hold of its own, and other callers have several.
@@ -205,6 +211,9 @@ class Lock(LookupTarget):
     @records_lookup
     def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
         """Acquire the lock, and keep it until `release` is called.
+
+        After a loss, you may call `acquire` again without `release`. If workers use the lost hold,
+        give them its handle, because `held` on another thread then returns the new one.
 
         Args:
             blocking: If false, do not wait for the lock.
@@ -247,7 +256,7 @@ class Lock(LookupTarget):
 
     @records_lookup
     def release(self) -> None:
-        """Release the lock.
+        """Release the lock. `lock_manager.Lock.release` describes which hold this refers to.
 
         Raises:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.

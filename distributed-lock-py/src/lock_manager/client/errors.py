@@ -35,6 +35,16 @@ class LockTimeout(LockError):
 class DeadlockDetected(LockError):
     """Waiting for the lock would have caused a deadlock.
 
+    Deadlock detection distinguishes the threads and tasks that share a client. Locks that are
+    always taken in the same order never raise this error, unless a caller holds over 500 locks. A
+    task that is started while its parent holds a lock comes after that lock in the order, because
+    the parent may be waiting for it. Start an independent task with
+    `context=contextvars.Context()`.
+
+    A caller that waits for a lock which it or its parent task holds is not reported as deadlocked,
+    because other code may release that hold. Neither is a child task without locks of its own that
+    waits for another task of the same client. Such waits end by their timeouts.
+
     Attributes:
         cycle: The IDs of the clients in the cycle, starting with this client.
     """

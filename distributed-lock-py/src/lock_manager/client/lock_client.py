@@ -25,6 +25,11 @@ class LockClient(BaseClient[Lock], AsyncOnly):
     Open the client with `async with`. It can be used from any event loop in the process, including
     several concurrently.
 
+    Each event loop has its own connections, and sends its own requests. If a task blocks its loop,
+    the requests of the other tasks are delayed, but a free lock does not time out. A background
+    thread sends their releases after half a second. It also renews the grants that they have not
+    received yet, for up to 500 callers of a shared lock or a semaphore.
+
     A copy of a client, whether made by forking or by pickling, is a separate client. It has its own
     ID and holds no locks.
     """

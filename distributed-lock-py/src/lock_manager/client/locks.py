@@ -110,6 +110,24 @@ class Lock(LookupTarget, AsyncOnly):
     `async with` yields a `LockHandle`. If the lock is lost, the block is canceled and raises
     `LeaseLost`. Entering the block raises `LockHeld`, `LockTimeout`, `DeadlockDetected`, `Refused`
     or `Unavailable` if the lock cannot be acquired, and `RuntimeError` if the client is not open.
+
+    Canceling an acquire waits until the cluster has withdrawn the request, so that the lock is not
+    granted afterward. During an outage, that delays `CancelledError` and `asyncio.timeout` by up to
+    5 s, and the client then continues in the background.
+
+    If a block inside an asynchronous generator loses its lock, the client cancels whichever task is
+    running the generator or the body of its `async for` loop. A canceled loop body raises
+    `LeaseLost` only if the generator is wrapped in `contextlib.aclosing` in the same task.
+    Otherwise the task ends as canceled, and the client logs a warning. With `owner=`, the client
+    always cancels the task that entered the block.
+
+    In these cases, code keeps running after a loss, so it must check `held.lost`:
+
+    * A generator is stepped with `anext` or through another iterator, and its steps are so short
+      that the client never finds it running.
+    * The lock decorates a generator, including one under `asynccontextmanager`. The generator's
+      next step raises `LeaseLost`.
+    * Another task has entered the block, as `asyncio.wait_for` does before Python 3.12.
     """
 
     def __init__(
@@ -127,6 +145,22 @@ class Lock(LookupTarget, AsyncOnly):
         """The handle of the caller's hold, with its fencing token, or None if there is no hold.
 
         Inside a function that this lock decorates, it is the handle of the current call.
+        Otherwise, `held` and `release` use the first of these holds that exists:
+
+        1. The caller's latest hold, even if it is lost. This includes a hold that a helper acquired
+           for the caller, as in `asyncio.to_thread(lock.acquire)` with the blocking client, or in
+           `asyncio.wait_for(lock.acquire(), 5)`.
+        2. The latest hold that another function of the same thread or task took with `acquire`.
+        3. The latest hold that `acquire` took in the caller's context, for example before the
+           caller's task was created.
+        4. The hold that another caller took with `acquire`, as with a `threading.Lock`.
+
+        A caller whose acquire has failed or was canceled, or whose own hold has ended, does not
+        reach another caller's hold through the same lock object. It gets None from `held`, and
+        `RuntimeError` from `release`. This applies to the whole task that ran the acquire, and on a
+        thread to the function that used the lock. It ends when that task or thread acquires the
+        lock again. Workers that both take permits and return those of others must therefore use
+        handles.
 
         Raises:
             AmbiguousHold: The caller has no hold of its own, and other callers have several.
@@ -149,6 +183,9 @@ class Lock(LookupTarget, AsyncOnly):
         """Acquire the lock, and keep it until `release` is called.
 
         The task is not canceled if the lock is lost. Use `held.lost` or `held.wait_lost()`.
+
+        After a loss, you may call `acquire` again without `release`. If workers use the lost hold,
+        give them its handle, because `held` on another thread then returns the new one.
 
         Args:
             blocking: If false, do not wait for the lock.
@@ -192,6 +229,10 @@ class Lock(LookupTarget, AsyncOnly):
     @records_lookup
     def release(self) -> _Release:
         """Start releasing the lock.
+
+        `held` describes which hold this refers to. If the caller has no hold and other callers have
+        several permits or shared holds, the oldest one is released, because they are
+        interchangeable. A lost one is released first, which raises `LeaseLost`.
 
         Returns:
             An awaitable that finishes when the cluster has released the lock. It raises `LeaseLost`
