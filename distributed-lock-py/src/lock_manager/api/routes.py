@@ -61,6 +61,55 @@ _EMPTY_BACKUP = {
     "checksum": "73475cb40a568e8da8a045ced110137e159f890ac4da883b6b17dc651b3a8049",
 }
 
+_ACQUIRE_DESCRIPTION = (
+    "Waits in the lock's queue for up to `wait_ms`.\n\n"
+    "If the client already holds the lock, `ttl_ms` renews the lease, and `value` replaces the "
+    "hold's value. `min_hold_ms` can extend the minimum hold time, but not shorten it.\n\n"
+    "A different `lock_type` converts the hold. A downgrade takes effect immediately. An "
+    "upgrade waits at the front of the queue until the other shared holders have released the "
+    "lock. If two holders try to upgrade at the same time, the second is rejected as a "
+    "deadlock."
+)
+_RELEASE_DESCRIPTION = (
+    "Grants the lock to the next waiters.\n\n"
+    "A release during a minimum hold time succeeds, and the fencing token becomes invalid "
+    "immediately, but waiters are granted the lock only when that time ends. Until then, "
+    "`/locks` and `Lock is held` list the former holder with `released` set to true, and with "
+    "the remaining time in `expires_in_ms`. For a semaphore, only the holder's permits stay "
+    "unavailable."
+)
+_WITHDRAW_DESCRIPTION = (
+    "Ends the request's wait, or undoes its grant. A hold ends when all requests that were "
+    "granted it have been withdrawn, in any order. Withdrawing the first request therefore "
+    "keeps a hold that a later one has renewed.\n\n"
+    "If the request acquired a new hold, the hold ends. As after a release, a minimum hold "
+    "time still applies, and a waiting conversion fails with `Lease lost`. If the request "
+    "repeated an acquire or renewed the lease, the client keeps the same hold.\n\n"
+    "If the request upgraded the hold or added permits, the hold returns to its previous type "
+    "or permits, and to its previous fencing token. A hold can return only to one of its last "
+    "16 tokens. If the request downgraded the hold or returned permits, the client keeps at "
+    "least the smaller share, with the same token. A granted downgrade stays, because other "
+    "clients may hold the difference.\n\n"
+    "A hold keeps the lease, the `value` and the minimum hold time that a withdrawn request "
+    "has set. If that request could have shortened the lease, send a keepalive with `ttl_ms`.\n\n"
+    "The cluster forgets a request 10 minutes after its result. `found` is then false, as for "
+    "a request that has not arrived. For 10 minutes after the request, or after the withdrawal "
+    "if that came first, a copy of the request has no effect, and gets `Request was withdrawn` "
+    "or `Lease lost`."
+)
+_KEEPALIVE_DESCRIPTION = (
+    "Each lease starts again with its full duration. A lease that has expired cannot be "
+    "renewed. Send `fencing_tokens`, so that the response reports every lock that the client "
+    "no longer holds.\n\n"
+    "Without `fencing_tokens`, the request renews all leases of the client. It then reports "
+    "only two kinds of loss, for 10 minutes or until the client's next acquire. In the first, "
+    "the lease has expired, or an operator has used `lock-manager release` or "
+    "`/admin/force_release`. In the second, the cluster was restored or recovered, or its "
+    "tokens were raised, and it knows of no hold of the client. `lost` is then empty, because "
+    "the names are unknown. A client that has released its own locks receives 200, and `locks` "
+    "is 0."
+)
+
 
 def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
     """Add the responses that most routes share to a route's OpenAPI description."""
@@ -98,9 +147,7 @@ def routes(
             "write",
             waits=True,
             body=AcquireBody,
-            description="Waits in the lock's queue for up to `wait_ms`. If the client already "
-            "holds the lock, the request renews the lease, replaces the value, or converts the "
-            "lock to another type.",
+            description=_ACQUIRE_DESCRIPTION,
             response_types=(
                 AcquiredLock,
                 AcquiredLocks,
@@ -122,8 +169,7 @@ def routes(
             "Release a lock",
             "write",
             body=ReleaseBody,
-            description="Grants the lock to the next waiters, unless a minimum hold time is still "
-            "running.",
+            description=_RELEASE_DESCRIPTION,
             response_types=(ReleaseResult,),
             responses=_with_common_responses(
                 {409: "The client does not hold the lock, or not with this token"}
@@ -136,10 +182,7 @@ def routes(
             "Withdraw an acquire",
             "write",
             body=WithdrawBody,
-            description="Ends the request's wait, or undoes its grant. A hold is released unless "
-            "another request was granted it too. An upgrade is reverted, but a downgrade and a "
-            "renewal stay in effect. For 10 minutes after the request, or after the withdrawal if "
-            "that came first, a copy of the request has no effect.",
+            description=_WITHDRAW_DESCRIPTION,
             response_types=(WithdrawResult,),
             responses=_with_common_responses({}),
         ),
@@ -161,8 +204,7 @@ def routes(
             "Renew a client's leases",
             "write",
             body=KeepaliveBody,
-            description="Each lease starts again with its full duration. A lease that has expired "
-            "cannot be renewed.",
+            description=_KEEPALIVE_DESCRIPTION,
             response_types=(KeepaliveResult,),
             responses=_with_common_responses(
                 {409: "At least one lease was lost. The others were renewed."}
@@ -211,7 +253,8 @@ def routes(
             response_types=(HoldersView,),
             description="To follow a leader election, repeat this request with the last "
             "`version`. It responds as soon as the holders differ from that version, or after "
-            "`wait_ms`. A version stays valid across failovers.",
+            "`wait_ms`. A version stays valid across failovers, and can be compared only for "
+            "equality. Lease renewals and waiters do not change it.",
             responses=_with_common_responses({}),
         ),
         Route(

@@ -56,7 +56,7 @@ def locks(connection: Connection, as_json: bool) -> None:
 def leader(connection: Connection, name: str, watch: bool, as_json: bool) -> None:
     """Print the value of the leader of the election NAME, or its client ID if it has no value.
 
-    The exit code is 1 if there is no leader.
+    The exit code is 1 if there is no leader. --watch continues through failures of the nodes.
     """
 
     async def print_leaders() -> None:

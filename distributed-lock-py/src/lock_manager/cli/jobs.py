@@ -140,6 +140,15 @@ def run(
     The lock is held until COMMAND and all processes that it started have exited. If the lease
     cannot be renewed, they are stopped before it expires.
 
+    As under flock, COMMAND inherits the terminal, the open files and the ignored signals. A nested
+    `run` for a lock that the job already holds fails immediately with 75.
+
+    Signals are passed on to COMMAND only, so it can reload or shut down its own workers. If it
+    exits after SIGTERM, SIGINT or SIGQUIT, its remaining processes receive SIGTERM, and SIGKILL
+    after --grace. The same applies if it exits within --grace, but at least 5 s, of SIGHUP.
+    --max_time and a lost lease stop all processes together. Send signals to the process ID of
+    `run`, because a signal to its whole process group reaches COMMAND twice.
+
     Other exit codes: 75 if the lock is held by another client, 70 if it was lost, 69 if no node is
     available, 124 after --max_time, and 126 or 127 if COMMAND cannot be run or found.
     """  # noqa: D301 - click needs the backspace character
