@@ -17,7 +17,7 @@ from scripts.tests.manual_pages import (
     shell_commands,
     shell_lines,
 )
-from scripts.tests.releases import MAIN_FILES, send, service_cluster
+from scripts.tests.releases import MAIN_FILES, client_environment, run_python, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.session_runner import SessionRunner
 
@@ -30,7 +30,10 @@ pytestmark = [
 
 
 async def test_command_manual(tmp_path):
-    page = "".join(block.text for block in code_blocks("distributed-lock-py/docs/command.md"))
+    blocks = code_blocks(
+        "distributed-lock-py/docs/http.md", "Use locks in shell scripts and crontabs"
+    )
+    page = "".join(block.text for block in blocks)
     expected_outputs = iter(re.findall(r"^[^#].*\n(?:#   (.*)\n)?", page, re.MULTILINE))
     # The examples start the command from nested shells, so it must be a file on the PATH.
     program = tmp_path / "lock-manager"
@@ -43,7 +46,9 @@ async def test_command_manual(tmp_path):
             "PYTHONPATH": str(main_file.parent),
             "LOCK_MANAGER_URL": ",".join(cluster.urls),
         }
-        for line in shell_lines("distributed-lock-py/docs/command.md"):
+        for line in shell_lines(
+            "distributed-lock-py/docs/http.md", "Use locks in shell scripts and crontabs"
+        ):
             output = run_bash(line, env)
             assert matches_example(output, next(expected_outputs) or output.strip()), line
 
@@ -61,11 +66,28 @@ async def test_http_manual_and_readme_program(tmp_path):
     with SessionRunner("lock", tmp_path) as runner:
         for command, _ in shell_commands("distributed-lock-py/README.md", "Run"):
             await runner.run(command)
-        await runner.run_examples("distributed-lock-py/docs/http.md")
+        await runner.run_examples(
+            "distributed-lock-py/docs/http.md", "Acquire, renew and release a lock"
+        )
+        await runner.run_examples("distributed-lock-py/docs/http.md", "Withdraw an acquire")
+        await runner.run_examples(
+            "distributed-lock-py/docs/http.md", "Elect and follow a leader over HTTP"
+        )
         program = shlex.quote(python_program("distributed-lock-py/README.md"))
         source_dir = shlex.quote(str((ROOT / MAIN_FILES["lock"]).parent))
         output = await runner.run(f"(cd {source_dir} && python -c {program})")
         assert matches_example(output, "writing with fencing token …")
+
+
+async def test_first_program_of_clients_manual(tmp_path):
+    # test_project_manuals_long.py runs these commands.
+    setup = shell_lines("recipes/README.md", "Recipes")[:2]
+    assert shell_lines("docs/clients.md", "Install a client and run a first program") == setup
+    program = python_program("docs/clients.md", "Install a client and run a first program")
+    async with service_cluster("lock", ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
+        environment = client_environment("lock", cluster, None)
+        output = await run_python("-c", program, cwd=tmp_path, env=environment)
+    assert matches_example(output, "writing with fencing token 1")
 
 
 @pytest.mark.skipif(not shutil.which("node"), reason="requires Node.js")

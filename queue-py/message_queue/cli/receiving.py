@@ -238,7 +238,8 @@ def work(
     message is delivered again.
 
     A stop signal is forwarded to the running commands. Messages that they do not finish return to
-    the queue.
+    the queue. Only COMMAND itself receives signals. Its descendants are terminated after it has
+    exited.
     """  # noqa: D301 - click's \b marker needs a regular string
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
