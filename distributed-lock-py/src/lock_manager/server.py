@@ -2,6 +2,22 @@
 
 It binds the sockets, opens the store and serves until SIGTERM or Ctrl-C. It then exits with status
 0 within five seconds. A startup error prints one line to stderr and exits with status 2.
+
+`_Server.run` shows the order of a start. These modules implement the main topics:
+
+* Redirects, batching and disconnects: `api/leader_routing`, `node/flush_scheduler`, `node/pending`.
+* Lock modes, fairness and minimum hold time: `core/locks/state`.
+* Callers that share a client ID, and undelivered grants: `core/locks/commands`.
+* Retries and withdrawals: `core/locks/dedup`, `core/locks/table`.
+* Watches and listings: `node/watches`, `core/locks/views`, `api/listing`.
+* Backups, and the holds that a disaster loses: `api/backup`, `core/locks/data_loss`.
+* Snapshots: `core/locks/snapshot`, `node/compaction`.
+* Addresses and joining: `node/member_addresses`, `node/admission`.
+* Storage and old formats: `storage`, `storage/tables`, `storage/legacy`.
+* Damage and repair: `storage/integrity/commit_counter`, `core/log_report`,
+  `storage/integrity/salvage`.
+* Slow and full disks: `node/lifecycle/disk_monitor`, `storage/disk_reserve`, `storage/database`.
+* Safety checks in production: `core/raft/safety`.
 """
 
 from __future__ import annotations

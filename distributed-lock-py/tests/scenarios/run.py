@@ -3,12 +3,88 @@
 
 Usage: python tests/scenarios/run.py PATH...
 
-Each PATH is a JSON file or a directory of them. FORMAT.md describes the format. The runner prints
-`ID ok` or `ID FAILED at step N: reason` for each scenario, followed by the totals. Steps are
-numbered from 1, and step 0 is the setup. The exit status is 0 only if every scenario passed.
+Each PATH is a JSON file or a directory of them. The runner prints `ID ok` or
+`ID FAILED at step N: reason` for each scenario, followed by the totals. Steps are numbered from 1,
+and step 0 is the setup. The exit status is 0 only if every scenario passed.
 
 Use `--step` or `--html FILE` to see each message and the state of every node, and `--only ID` to
 select one scenario.
+
+A scenario is a JSON script that drives a cluster of Raft cores step by step. A file contains one
+scenario or an array of them:
+
+    {"id": "figure8-counting", "source": "Raft §5.4.2",
+     "config": {"nodes": [1,2,3], "election_ticks": 10, "heartbeat_ticks": 1,
+                "pre_vote": true, "check_quorum": true, "seed": 7},
+     "init": {"1": {"term": 2, "vote": 1, "log_terms": [1,1], "commit": 0,
+                    "snapshot_index": 0, "snapshot_term": 0}},
+     "steps": [["campaign",1], ["stabilize"], ["propose",1,"x"],
+               ["expect", {"1": {"role": "leader"}}]]}
+
+`config` may also contain `max_message_entries`, the maximum number of entries in one AppendEntries
+message (default 1024). A node that appears in `init` but not in `config.nodes` starts as a node
+that is waiting to be added. If `term` is omitted, it defaults to the term of the node's last entry.
+
+Steps:
+    ["campaign",n]          Fire the election timer of node n, which starts with PreVote if that is
+                            enabled. This has no effect on a leader.
+    ["tick",n,k]            Advance the clock of node n by k ticks. Election timeouts lie in
+                            [election_ticks, 2 * election_ticks).
+    ["heartbeat",n]         Advance the clock of node n to its next heartbeat. This has an effect
+                            only on a leader.
+    ["run",k]               Advance all clocks by k ticks. Timers fire, and each message arrives a
+                            tenth of `election_ticks`, but at least one tick, after it was sent.
+    ["timeouts","equal"]    Make every election timeout 1.5 * `election_ticks`, and restart all
+                            election timers.
+    ["timeouts","random"]   Make the election timeouts random again, and restart the timers.
+    ["propose",n,"data"]    Propose a command. A node that is not the leader ignores it.
+    ["deliver",a,b]         Deliver, in order, the messages from a to b that were in flight at the
+                            start of the step.
+    ["deliver_one",a,b]     Deliver only the oldest message.
+    ["deliver_last",a,b]    Deliver only the newest message.
+    ["drop",a,b]            Drop all messages in flight from a to b.
+    ["drop_one",a,b]        Drop only the oldest message.
+    ["duplicate",a,b]       Queue a copy of the oldest message behind the others.
+    ["cut",a,b]             Cut a link in both directions, and drop its messages.
+    ["isolate",n]           Cut all links of node n.
+    ["heal",a,b]            Restore a link in both directions.
+    ["heal_all"]            Restore all links.
+    ["crash",n]             Crash a node. Only persisted state survives.
+    ["restart",n]           Restart a node.
+    ["compact",n]           Take a snapshot at the applied index, and discard the log up to it.
+    ["read",n,"r1"]         Start a linearizable read (ReadIndex) with the given name.
+    ["transfer",a,b]        Transfer leadership from a to b.
+    ["add",n,m]             Add node m through leader n. A new node starts with an empty log.
+    ["remove",n,m]          Remove node m through leader n.
+    ["stabilize"]           Deliver messages until none is in flight.
+    ["send",{...}]          Deliver the given message immediately, even over a cut link.
+    ["say","text"]          Set the caption for `--step` and `--html FILE`.
+    ["expect",{...}]        Check the given fields.
+
+In the message of `send`, `type` is `request_vote`, `request_vote_reply`, `append_entries` or
+`append_entries_reply`. The other fields are `from`, `to`, `term`, `prev_index`, `prev_term`,
+`entries_terms`, `commit`, `last_index`, `last_term`, `pre_vote`, `granted`, `success` and
+`match_index`. They default to 0, false or an empty list. In a pre-vote, `term` is the proposed
+term.
+
+The object of `expect` may have these keys:
+
+* A node ID maps to an object with any of `role`, `term`, `vote`, `leader`, `log_terms` (the entries
+  after the snapshot), `commit` and `snapshot_index`. `role` is `leader`, `follower`, `candidate` or
+  `pre_candidate`. `"!leader"` matches any role except leader.
+* `reads` maps the name of a read to its index, or to null if the read is pending or was rejected.
+* `in_flight` maps a link such as `"1>2"` to the number of messages in flight. Test only for 0.
+
+These rules apply to every scenario:
+
+* All pending writes are persisted at the end of each step. The invariants in
+  `tests/lock_support/raft_invariants.py` are then checked.
+* Log indexes start at 1. A leader's no-op counts as an ordinary entry.
+* When a cut or a crash breaks the connection to the leader, a follower stops rejecting other
+  candidates on that leader's behalf. It does not start an election by itself.
+* With `check_quorum`, a leader steps down `election_ticks` after its last contact with a majority
+  if the connections are broken. If the followers are only silent, it waits twice as long.
+* A transfer immediately probes the target to find out which entries it lacks.
 """
 
 from __future__ import annotations
