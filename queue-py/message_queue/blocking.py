@@ -14,6 +14,8 @@
 Threads and the greenlets of gevent or eventlet can share a client, and a forked process opens its
 own connection. Prefetched messages stay leased to this client, so use `prefetch=1` to leave waiting
 messages to other consumers.
+
+A forked child that continues a `consume` loop gets its own subscription.
 """
 
 from __future__ import annotations

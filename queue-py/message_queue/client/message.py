@@ -29,15 +29,14 @@ class Message(AsyncOnly):
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
 
-    The block's nack reports the exception's type, file and line as its reason, but never its text.
-
-    OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
-    span between receiving the message and entering the block, that span stays current instead.
+    The block's nack reports the exception's type and the innermost line of your own code as its
+    reason. The exception's text is not sent, because it can contain secrets.
 
     If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
     message returns to the queue without counting as a failed attempt. A `sys.exit` in the job
     itself counts as a failure. So does an exit from a handler of SIGALRM or SIGABRT, because those
-    signals enforce time limits.
+    signals enforce time limits. If the same client cancels the same message a second time, that
+    attempt also counts.
 
     If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
     job's child tasks in a `TaskGroup`, which raises their exit inside the block.
@@ -45,6 +44,13 @@ class Message(AsyncOnly):
     A handler of SIGTERM or SIGINT may set a flag that makes the job exit. That exit is not counted
     if the main thread installed the handler and then called `consume`. In other threads, and for
     other signals, call `give_back` before the exit.
+
+    An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
+    current span already belongs to that trace, it remains the parent. If you start a span between
+    receiving the message and entering the block, that span stays current and gets a link to the
+    producer's span. A span around the whole `consume` loop does not stay current. If you call `ack`
+    without a block, pass `opentelemetry.propagate.extract(message.headers)` as your span's
+    `context`.
     """
 
     def __init__(self, delivery: Delivery) -> None:
@@ -88,7 +94,10 @@ class Message(AsyncOnly):
 
     @property
     def topic(self) -> str | None:
-        """The topic to which the message was published, or None if it was produced directly."""
+        """The topic to which the message was published, or None if it was produced directly.
+
+        A dead letter keeps its topic.
+        """
         return self._delivery.fields.topic
 
     @property

@@ -74,19 +74,25 @@ class QueueClient(AsyncOnly):
 
     The client connects on first use, sends each request to the queue's owner if that node is among
     `urls`, and fails over to another node when necessary. Close it with `close` or `async with`,
-    which returns prefetched messages to their queues.
+    which returns prefetched messages to their queues. Inside `async with`, the client belongs to
+    that process and event loop. After it is closed, `async with` opens it again.
+
+    Share one client among all tasks. Their calls then share frames and syncs, even across queues.
+    A call is sent immediately if nothing else is in flight. Otherwise, it can wait up to 20 ms for
+    the earlier responses.
 
     Args:
         urls: Addresses of one or more nodes, as a sequence or a comma-separated string. Each is
             `host:port`, `http://host:port` or `https://host:port`. The default is
-            `$MESSAGE_QUEUE_URL`, or `127.0.0.1:8000`.
+            `$MESSAGE_QUEUE_URL`, or `127.0.0.1:8000`. A single URL can also be a load balancer
+            that passes WebSockets.
         timeout: How long a request is retried before it fails, in seconds or as a `timedelta`.
-            The default is 30 seconds.
+            The default is 30 seconds. A blocked event loop extends it by up to two minutes.
         timeout_s: The earlier name of `timeout`.
         tls: A TLS context, or the path of a PEM file with the certificate authority to trust. The
             default is `$MESSAGE_QUEUE_CA`, or the system's certificates.
-        token: A bearer token with the `write` permission, or a function that returns the current
-            one. The default is `$MESSAGE_QUEUE_TOKEN`.
+        token: A bearer token, or a function that returns the current one. Producing needs the
+            right `send`, and consuming `receive`. The default is `$MESSAGE_QUEUE_TOKEN`.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -205,7 +211,20 @@ class QueueClient(AsyncOnly):
     ) -> MessageId:
         """Add a message to a queue, and wait until a majority of its replicas has stored it.
 
-        If the call is canceled, the message may still be stored.
+        One client's messages for a queue are stored in the order in which the calls started. The
+        client keeps one request in flight for each queue, and combines the calls that arrive
+        meanwhile. One queue therefore takes at most 1,000 messages or 1 MiB from a client in each
+        round trip. A call that is invalid or too large fails alone.
+
+        If the queue or the node is full, the call is retried until the timeout, and later calls for
+        that queue wait behind it. The pause between retries doubles from 2 ms to 0.25 s, or to 1 s
+        while the queue accepts nothing, and shrinks again near the timeout. Different clients are
+        not served in a strict order.
+
+        Canceling the call stops its retries, but the message may still be stored.
+
+        Inside an OpenTelemetry span, the headers `traceparent` and `tracestate` are added, unless
+        `headers` has its own `traceparent`. Baggage is not sent.
 
         Args:
             queue: Name of the queue. It is created if it does not exist.
@@ -266,6 +285,10 @@ class QueueClient(AsyncOnly):
         """Add up to 1000 messages to a queue atomically.
 
         The options apply to every message. See `produce` for details and for the exceptions.
+
+        A batch needs room for all its messages together. In a full queue, it can therefore time out
+        while other clients' single messages take each free slot. To avoid that, use concurrent
+        `produce` calls. A batch of more than the queue's `max_length` fails immediately with 429.
 
         Args:
             queue: Name of the queue. It is created if it does not exist.
@@ -343,7 +366,14 @@ class QueueClient(AsyncOnly):
 
         Settle each message with `async with message`, `ack` or `nack`. To process several
         concurrently, hand them to tasks. Leaving the loop returns the prefetched messages to the
-        queue. While the cluster is unavailable, the iterator waits.
+        queue. While the cluster is unavailable, the iterator waits. Messages that a failover loses
+        on their way to the client are delivered again immediately, and do not count as an attempt.
+
+        Purging or deleting the queue raises no error here. The client can still yield its
+        prefetched messages until it next extends their leases, which it does after a third of the
+        `visibility`.
+
+        One client can consume from up to 1,024 queues through each node.
 
         Args:
             queue: Name of the queue.
@@ -355,7 +385,8 @@ class QueueClient(AsyncOnly):
             retry_delay: How long a message waits for its second attempt if its block raises an
                 exception, in seconds or as a `timedelta`. The delay doubles with each further
                 attempt, and never exceeds one hour. By default, the retry is immediate. A waiting
-                message does not count toward `prefetch`, but it holds up the rest of its group.
+                message does not count toward `prefetch`, but it holds up the rest of its group. If
+                a message fails twice within a second, the client logs one warning for its queue.
 
         Yields:
             Each delivered message.
