@@ -88,7 +88,9 @@ class Config(NodeConfig):
     )
     queues_file: Path | None = setting(
         existing_file,
-        "JSON file with queues, topics and their settings, which the node creates at startup.",
+        "JSON file with queues, topics and their settings, which the node creates at startup. "
+        "If an entry is invalid, the node exits with an error that names it. The file is applied "
+        "as soon as the cluster can serve requests, and /readyz waits up to 30 seconds for that.",
         default=None,
     )
     position: int = -1

@@ -1,7 +1,9 @@
-"""Run the examples on the queue's pages about topics and managing queues as they are written."""
+"""Run the examples on the queue's pages about HTTP, commands and Python as they are written."""
 
+import json
 import shutil
 import sys
+import textwrap
 
 import pytest
 
@@ -21,21 +23,58 @@ pytestmark = [
 async def test_topics_and_queue_management(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
         await runner.run_examples("queue-py/README.md", "Run it")
-        output = await runner.run_examples("queue-py/docs/topics.md")
+        output = await runner.run_examples(
+            "queue-py/docs/http.md", "Message queue: HTTP and commands"
+        )
+        assert output.split()[-1] == "cat.png"
+        await runner.run_examples("queue-py/docs/http.md", "Send and receive over HTTP")
+
+        output = await runner.run_examples(
+            "queue-py/docs/http.md", "Publish to several queues with a topic"
+        )
         assert output.split()[:4] == ["2", "order", "17", "paid"]
         printed = []
-        program = python_program("queue-py/docs/topics.md")
+        program = python_program("queue-py/docs/python.md", "Publish to several queues")
         async with runner.background_program(program, print=printed.append):
             await until(lambda: printed)
         assert printed == [3]
 
-        assert "hello" in await runner.run_examples("queue-py/docs/queues.md")
-        [declarations, _] = [
+        assert "hello" in await runner.run_examples(
+            "queue-py/docs/http.md", "Configure, purge or delete a queue"
+        )
+        [declarations] = [
             block.text
-            for block in code_blocks("queue-py/docs/queues.md")
-            if block.language == "json"
+            for block in code_blocks("queue-py/docs/http.md", "Declare queues and topics in a file")
         ]
         (tmp_path / "declared.json").write_text(declarations, "utf-8")
         await runner.stop("nodeA")
         runner.restart("nodeA", f"--queues_file={tmp_path / 'declared.json'}")
         assert '"DelaySeconds":"5"' in await runner.run("curl 127.0.0.1:8000/queues/orders.fifo")
+
+
+async def test_message_options_in_python(tmp_path):
+    examples = [
+        python_program("queue-py/docs/python.md", "Delay, prioritize or expire a message"),
+        python_program("queue-py/docs/python.md", "Keep messages in order"),
+        python_program("queue-py/docs/python.md", "Avoid duplicates"),
+    ]
+    program = (
+        "from message_queue import QueueClient\n"
+        'async with QueueClient("127.0.0.1:8000") as q:\n'
+        f"{textwrap.indent(''.join(examples), '    ')}"
+        "print('done')"
+    )
+    with SessionRunner("queue", tmp_path) as runner:
+        await runner.run_examples("queue-py/README.md", "Run it")
+        await runner.wait_until_ready()
+        printed = []
+        async with runner.background_program(program, print=printed.append):
+            await until(lambda: printed)
+
+        async def consume_bodies(queue):
+            output = await runner.run(f"curl -s '127.0.0.1:8000/consume?queue={queue}&max=10'")
+            return [message["body"] for message in json.loads(output)["messages"]]
+
+        assert await consume_bodies("reminders") == ["server down", "lunch is ready"]
+        assert await consume_bodies("orders") == ["created"]
+        assert await consume_bodies("invoices") == [{"order": 17}]

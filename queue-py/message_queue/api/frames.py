@@ -69,6 +69,9 @@ A delivery of several messages usually has a `receipt` next to `messages`. The i
 same as for a single ack. If some messages have since been delivered again, the status is 409 and
 `overtaken` lists their IDs. The other messages are still acknowledged.
 
+A subscription continues when the queue's owner changes. Messages that were delivered before a
+connection closed stay leased, and the client can settle them on any other connection.
+
 While a node cannot reach a queue's owner, the queue's subscriptions receive
 `{"subscription", "status", "body"}` with the error. Deliveries resume automatically, but another
 node may be able to serve them sooner.
@@ -84,7 +87,8 @@ The limits are 1000 items per frame, 4096 items in flight (429), 1024 subscripti
 per subscription. Responses can arrive in any order.
 
 The close code is 1001 if the node is stopping (reconnect to another node), 1003 for a binary frame,
-1008 if the token's rights have changed, and 1009 for a frame larger than `--max_body_bytes`.
+1008 if the token's rights have changed, and 1009 for a frame larger than `--max_body_bytes`. A
+stream closes within a few seconds if its token is revoked or its rights change.
 """
 
 

@@ -115,7 +115,7 @@ class Delivery(_Message, forbid_unknown_fields=True, kw_only=True):
         receipt: The token that identifies this delivery in an ack, nack or extend. Example:
             "1024.1"
         suspect: Whether this is the last attempt at a message that may have crashed an earlier
-            consumer.
+            consumer. Process such a message in isolation.
     """
 
     attempt: Annotated[int, Meta(ge=1)]

@@ -86,8 +86,11 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
                 **_ROUTED_STATUSES,
             },
             description="Responds when a majority of the queue's replicas has synced the "
-            "message to disk. After an error with `definite` set to false, the "
-            "message may have been stored, so retry only with a `dedupe_id`.",
+            "message to disk. After an error with `definite` set to false, the message may have "
+            "been stored, so retry only with a `dedupe_id`.\n\n"
+            "The request's headers `traceparent` and `tracestate` (up to 512 characters) are "
+            "copied to the message's `headers`, unless the message has its own. On `/stream`, "
+            "add them to `headers` yourself.",
             body_example={"queue": "jobs", "body": {"resize": "cat.png"}},
         ),
         Route(
@@ -101,7 +104,11 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             responses={204: "Nothing to deliver", **_ROUTED_STATUSES},
             is_safe=False,
             description="Hides the next messages from other consumers until their lease ends. A "
-            "message that is not acknowledged by then is delivered again.",
+            "message that is not acknowledged by then is delivered again. A response holds at "
+            "most 4 MiB of bodies, or one message. The status is also 204 if the node stops "
+            "during the wait.\n\n"
+            "With `whole_groups`, process the messages of a group in order. No other consumer "
+            "receives a message of that group until all of them are settled or have expired.",
         ),
         Route(
             "POST",
@@ -115,7 +122,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
             responses={204: "Acknowledged, and no next message is ready", **_SETTLE_STATUSES},
             description="An acknowledged message is never delivered again. Repeating an ack is "
-            "safe.",
+            "safe. The status is also 409 if the message has become a dead letter.",
             body_example={"message_id": "b-1a2b3c4d000400-1-1604", "receipt": "1024.1"},
         ),
         Route(
@@ -129,7 +136,8 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(Returned,),
             responses=_SETTLE_STATUSES,
             description="Ends the lease as a failed attempt. After `max_deliveries` attempts, "
-            "the message becomes a dead letter.",
+            "the message becomes a dead letter. The `reason` is lost if the queue's owner "
+            "changes before the message moves. The SQS API neither sets nor shows it.",
         ),
         Route(
             "POST",
@@ -152,7 +160,9 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(QueueList,),
             responses={200: "OK", 400: "Invalid request"},
             description="Collects the queues from all nodes. An empty queue that was never "
-            "configured may be missing.",
+            "configured may be missing. Such a queue is dropped when its owner changes, or when "
+            "a thousand other such queues have accumulated, unless it has been subscribed to a "
+            "topic.",
         ),
         Route(
             "GET",
@@ -175,7 +185,14 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(Configured,),
             responses=_ROUTED_STATUSES,
             description="Changes the given settings and keeps the others. A configured queue "
-            "exists until it is deleted.",
+            "exists until it is deleted. A change that would form a cycle of dead-letter queues "
+            "gets 400.\n\n"
+            "Dead-lettering needs both `max_deliveries` and `dead_letter`. An SQS queue starts "
+            "with neither, so setting one gives the other its default, which is 5 or "
+            "`<queue>.dead`. If you have disabled one of them on any other queue, setting the "
+            "other only causes a warning.\n\n"
+            "Each request is validated against the settings that exist when it arrives, so two "
+            "concurrent requests can together create a cycle that is not detected.",
             path_params=_QUEUE_PARAMETER,
             body_example={"visibility_ms": 60000, "max_deliveries": 3},
         ),
@@ -189,7 +206,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(Purged,),
             responses=_ROUTED_STATUSES,
             description="The queue's dead-letter queue and its subscriptions remain. A later "
-            "message creates the queue again.",
+            "message creates the queue again. The rules for purging a queue apply too.",
             path_params=_QUEUE_PARAMETER,
         ),
         Route(
@@ -212,8 +229,14 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(Purged,),
             responses=_ROUTED_STATUSES,
-            description="Also removes delayed and leased messages. After a 503, some messages "
-            "may remain, so repeat the request.",
+            description="Also removes delayed and leased messages, and the copies that topics "
+            "keep for the queue. Purging a large queue takes seconds. During that time, a "
+            "consume may wait 1.5 seconds and return 204. After a 503, some messages may "
+            "remain, so repeat the request.\n\n"
+            "A purge contacts the topics that have sent copies to the queue, including deleted "
+            "ones. It fails with 503 until the partitions of those topics have a quorum. An "
+            "unavailable topic that has not sent the queue a copy yet causes no error, and "
+            "keeps its pending copies.",
             path_params=_QUEUE_PARAMETER,
         ),
         Route(
@@ -252,7 +275,12 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
                 **_ROUTED_STATUSES,
             },
             description="The queue in the path is either the source queue or the dead-letter "
-            "queue itself. The attempts of the moved messages start from zero.",
+            "queue itself. The attempts of the moved messages start from zero. If the status is "
+            "`redriving`, the statistics of the dead-letter queue show the progress in "
+            "`redrive`.\n\n"
+            "A token that is limited to some names gets 403 if other queues share the "
+            "dead-letter queue, unless all those queues match. Dead letters whose source queue "
+            "does not match stay in the dead-letter queue.",
             path_params=_QUEUE_PARAMETER,
         ),
         Route(

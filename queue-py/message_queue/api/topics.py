@@ -158,8 +158,16 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
                 507: "Disk full",
             },
             description="Responds when the message is stored durably. It then reaches every "
-            "matching queue, even if nodes crash. A full queue receives its copy "
-            "later, and does not delay the others.",
+            "matching queue, even if nodes crash. A full queue receives its copy later, and "
+            "does not delay the others. The filters are matched before the message is stored, "
+            "so `copies` is exact, and a later change of a filter does not affect the message.\n\n"
+            "Each copy obeys the `DelaySeconds` and `retention_ms` of its queue. Both count "
+            "from the publish, and so does `enqueued_at`. A pending copy therefore expires too. "
+            "If the message has a longer `delay_ms`, that applies. A native `group_id` is "
+            "ordered in every queue. Only the topic deduplicates, and only the topic's size "
+            "limit applies.\n\n"
+            "The number of messages times the number of subscriptions may not exceed 100,000, "
+            "so a topic with more than 100 subscriptions needs smaller batches.",
             body_example={"topic": "events", "body": "cat.png", "headers": {"kind": "image"}},
         ),
         Route(
@@ -179,7 +187,9 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             "Get a topic's subscriptions",
             response_types=(Topic,),
             responses={200: "OK", 400: "Invalid request", 404: "No such topic", 503: "No quorum"},
-            description="Includes the number of messages that have not reached each queue yet.",
+            description="Includes the number of messages that have not reached each queue yet. "
+            "That number, which is also the metric `queue_pending`, includes the messages that "
+            "the queue's filter will skip.",
             path_params=_TOPIC_PARAMETER,
         ),
         Route(
@@ -191,7 +201,8 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(Topic,),
             responses=_STATUSES,
-            description="A topic without subscriptions accepts messages and discards them.",
+            description="A topic without subscriptions accepts messages and discards them. "
+            "Topics and queues have separate names.",
             path_params=_TOPIC_PARAMETER,
         ),
         Route(
@@ -219,7 +230,18 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             response_types=(SubscriptionChange,),
             responses={**_STATUSES, 409: "The topic has too many subscriptions"},
             description="The queue receives a copy of each later message that matches the "
-            "filter. The topic is created if it does not exist.",
+            "filter. The topic and the queue are created if necessary. The queue then exists "
+            "until it is deleted, even while it is empty. A topic can have 1,000 subscriptions.\n\n"
+            "A filter that is enclosed in `$body` and `matches` applies to the body, like SNS's "
+            "`FilterPolicyScope=MessageBody`:\n\n"
+            "* The body must be a JSON object, or a string that contains one, with up to 100 "
+            "levels of nesting. Any other body does not match.\n"
+            "* If a field is a list, one of its elements must match. An element that is an "
+            "object must satisfy all the nested conditions.\n"
+            "* The key `a.b` addresses the field `b` inside `a`, and also a field that is named "
+            "`a.b`. Each such key can match a different element of a list. Nested objects in a "
+            "filter match only nested fields.\n"
+            "* Unlike in SNS, a field that is `null` exists.",
             path_params=_SUBSCRIPTION_PARAMETERS,
             body_example={"filter": {"kind": ["image", "video"]}},
         ),

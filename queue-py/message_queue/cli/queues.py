@@ -45,6 +45,9 @@ def queues(url: tuple[str, ...], token: Token | None, as_json: bool, queue: str 
 
     ARRIVED, ACKED and FAILED count from the time at which the queue's owner took over. FAILED is
     the number of nacks and expired leases.
+
+    In a queue that was working, messages can wait for 15 seconds before a cause appears. A consumer
+    that has crashed counts until its leases expire.
     """
     if queue is None:
         tls = commands.tls_context()
@@ -196,6 +199,9 @@ def peek(
     An in-flight message shows its consumer and how long that consumer has held it. A dead letter
     shows the reason of its last nack. The table shortens long bodies. Use --json for whole messages
     with their headers.
+
+    The Python client appears with its host name and process ID. Any other consumer appears with its
+    IP address, unless it sends a name in the header X-Consumer.
     """
     call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     query = {"max": str(count), "state": state}
@@ -243,7 +249,10 @@ def purge(
     message_id: str | None,
     queue: str,
 ) -> None:
-    """Remove all messages of QUEUE, including delayed and leased ones, and print their number."""
+    """Remove all messages of QUEUE, including delayed and leased ones, and print their number.
+
+    With --id, the command fails if a consumer holds that message.
+    """
     call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     subject = "all messages" if message_id is None else f"message {message_id}"
     confirm(f"Remove {subject} of {terminal.escape(queue)}?", yes)
@@ -302,7 +311,14 @@ def redrive(
     """Move the dead letters of QUEUE back to it, and print how many were moved.
 
     Dead letters from other queues stay where they are, and count as remaining. If QUEUE is itself a
-    dead-letter queue, each message returns to its own source.
+    dead-letter queue, each message returns to its own source. A dead-letter queue runs one redrive
+    at a time.
+
+    With --id, the message moves even if earlier dead letters of its group remain. The command fails
+    if a consumer holds that message. The SQS ID of a message is not accepted.
+
+    The command fails if neither QUEUE nor its dead-letter queue exists. Before you schedule it,
+    create QUEUE, because a restart forgets empty queues without settings.
 
     The command waits until the redrive has ended or has moved nothing for 5 seconds. The status
     "redriving" means that the command has not seen the end. The redrive continues in the cluster
