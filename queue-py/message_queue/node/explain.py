@@ -35,7 +35,7 @@ def with_classroom_timings(config: ReplicationConfig) -> ReplicationConfig:
 
 
 def describe_messages(first_id: str, count: int) -> str:
-    """Name the messages of one request, as in `b-400-1-cdf8 and 9 more`."""
+    """Name the messages of one request, as in `b-1a2b3c4d000400-1-1604 and 9 more`."""
     return first_id if count == 1 else f"{first_id} and {count - 1} more"
 
 
