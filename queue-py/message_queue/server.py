@@ -2,6 +2,37 @@
 
 SIGTERM or Ctrl-C stops the node within five seconds, with exit code 0. An error during startup
 prints one line to stderr and results in exit code 2.
+
+The rest of the package covers these topics:
+
+* Message IDs and peer messages: `core/ids.py`, `core/messages.py`, `transport/peers.py`
+* Leader leases, handovers and cluster time: `core/replication/heartbeats.py`,
+  `core/replication/replica.py`, `core/replication/clock.py`
+* Bootstrap and catching up: `core/replication/election.py`, `core/replication/catch_up.py`
+* Ring changes: `core/placement/membership.py`, `core/replication/membership.py`,
+  `node/ring/membership.py`
+* Lost, damaged and rolled-back disks: `node/lifecycle/`, `core/placement/proof.py`,
+  `storage/integrity/anchors.py`
+* Slow and full disks: `core/replication/disks.py`, `core/replication/latency.py`,
+  `storage/disk_space.py`
+* The log, recovery, compaction and old formats: `storage/`
+* Memory, and the cost of a failover: `node/partition/memory_budget.py`,
+  `node/partition/takeover.py`
+* Consumer leases and lost deliveries: `core/delivery/leasing.py`,
+  `node/partition/lease_sharing.py`, `core/delivery/revocations.py`
+* Deduplication and dead letters: `core/delivery/dedupe.py`, `node/partition/dead_letters.py`
+* Topics: `core/delivery/topics.py`, `node/topics/publishing.py`, `node/partition/purging.py`,
+  `node/partition/queue_keeper.py`
+* Backups and declared queues: `api/backup.py`, `node/declarations.py`
+* Routing, deadlines and listings: `node/routing/routing.py`, `node/routing/forwarding.py`,
+  `node/routing/listing.py`
+* HTTP, streams and access: `api/handlers.py`, `api/stream.py`, `api/access.py`
+* SQS and SNS: `sqs/`, `sqs/protections.py`
+* Batching and read-ahead: `node/partition/batching.py`, `node/pacing/`, `client/flushing.py`,
+  `node/partition/body_reader.py`
+* Safety checks in production: `node/halting.py`
+* The Python client: `client/connection.py`, `client/delivery.py`, `client/leases.py`,
+  `client/_producing.py`
 """
 
 from __future__ import annotations

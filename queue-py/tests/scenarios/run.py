@@ -1,13 +1,79 @@
 """Replay scenario files against the replication core.
 
-Usage: `python tests/scenarios/run.py PATH...`
+A scenario is a JSON script that drives a small cluster of replication cores step by step. Use one
+to reproduce an exact sequence of crashes, lost frames and slow disks.
 
-The README.md in this directory describes the format. The invariants are checked after every step.
-The script prints `ID ok` or `ID FAILED at step N: reason` for each scenario, then the totals, and
-exits with 0 only if all passed.
+Usage: `python tests/scenarios/run.py [PATH...]`
+
+Each path is a JSON file or a directory, and the default is this directory. The invariants in
+`tests/queue_support/replication_invariants.py` are checked after every step. The script prints
+`ID ok` or `ID FAILED at step N: reason` for each scenario, then the totals, and exits with 0 only
+if all passed.
 
 `--step` or `--html FILE` shows every message and the state of every node. `--only ID` selects one
 scenario.
+
+A file contains one scenario or a list of scenarios:
+
+    {"id": "acked-stays-gone", "source": "nats #6036", "config": {"nodes": 3, "founding_ms": 3000},
+     "steps": [["wait", 500], ["produce", 0, "a"], ["settle"], ["ack", 0, "a"], ["settle"],
+               ["crash", 0], ["wait", 1500], ["expect", {"owner": 1, "held": {"1": []}}]]}
+
+The nodes start with empty disks and replicate one partition. Nodes with lower numbers are preferred
+as the leader. Writes are durable immediately, and frames stay in flight until a step delivers them.
+
+All keys of `config` are optional:
+
+* `nodes`: The total number of nodes, including those that join later. Default: 3.
+* `founders`: The number of nodes that bootstrap the cluster. Default: `nodes`.
+* `ring`: Whether the ring can change. Default: `true` if `founders` is less than `nodes`.
+* `copies`: The replication factor when the ring can change. Default: 3.
+* `auto_heartbeats`: Whether heartbeats arrive after each step, unless they are queued behind
+  another frame. Default: `false`.
+* `founding_ms`: The time after which a majority of nodes may bootstrap. Default: 3000, or never
+  with `ring`.
+
+These are the steps and their arguments:
+
+* `wait ms`: Advance time in ticks of 25 ms and deliver all frames.
+* `timeout`: Advance time until a timer has an effect, for at most 2 s. Only heartbeats are
+  delivered.
+* `sleep ms`: Advance time while all nodes are paused.
+* `tick n`: Run the timer of node `n`.
+* `settle`: Deliver frames until none is in flight.
+* `deliver a b`: Deliver all frames from `a` to `b`.
+* `deliver_one a b`, `deliver_last a b`: Deliver the oldest or the newest frame from `a` to `b`.
+* `duplicate a b`: Duplicate the oldest frame from `a` to `b`.
+* `drop a b`, `drop_one a b`: Discard all frames, or the oldest frame, from `a` to `b`.
+* `cut a b`, `heal a b`: Break or restore the link from `a` to `b`. A broken link loses frames.
+* `cut_both a b`, `heal_both a b`: Break or restore both directions.
+* `isolate n`, `heal_all`: Break all links to and from `n`, or restore all links.
+* `crash n`: Cut the node's power. Its peers notice the lost connection.
+* `restart n`: Start the node from its disk.
+* `stop n`: Make the node hand over its leadership, as on SIGTERM.
+* `wipe n`: Crash the node and erase its log.
+* `forget_ring n`: Erase the stored ring of a stopped node.
+* `corrupt n "AppendRecord"`: Make the first record of this type unreadable at the next restart.
+* `damage n "a"`: Make the body of message `"a"` unreadable now.
+* `hold_sync n`, `sync n`, `release_sync n`: Suspend syncing, sync once, or resume syncing.
+* `produce n "a" …`: Produce the messages as one batch. The outcome is named `"a"`.
+* `ack n "a"`: Acknowledge a message. The outcome is named `"ack a"`.
+* `join at n`, `leave at n`: Ask node `at` to add or remove node `n`. The outcome, named `"join n"`
+  or `"leave n"`, is `accepted` or `refused`.
+* `say "text"`: Show a caption in the step-by-step viewer.
+
+Joining nodes are numbered in order and start as soon as they are admitted. The last `copies`
+members of the ring hold the partition.
+
+The `expect` step takes an object with the expected values of any of these keys:
+
+* `owner`: The node that may deliver messages, or `null`.
+* `outcome`: For each named operation: `ok`, `pending`, `refused` or `unknown`.
+* `held`: For each node, the names of its unacked messages. This also works while the node is down.
+* `status`: For each node: `empty`, `voter` or `recovering`.
+* `ring`: For each node, the committed ring version, or 0 while the node is down.
+* `replicas`: For each node, the replicas named by its latest seal.
+* `in_flight`: The number of frames on each link, such as `{"0>1": 2}`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Check the request paths that DESIGN.md lists against a trace of three simulated nodes."""
+"""Check the request paths in the docstring of `message_queue.api` against a simulated cluster."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 
-import message_queue
+import message_queue.api
 from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
 PACKAGE = Path(message_queue.__file__).parent
-DESIGN = (PACKAGE.parent / "DESIGN.md").read_text(encoding="utf-8")
 Calls = list[tuple[str, str]]
 """The (file, function) of each call, in order."""
 
@@ -58,7 +57,7 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
 def test_documented_functions_are_called_in_order(
     calls: dict[str, list[Calls]], title: str
 ) -> None:
-    section = DESIGN.partition(f"### {title}\n")[2].partition("\n#")[0]
+    section = str(message_queue.api.__doc__).partition(f"{title}:\n\n")[2].partition("\n\n")[0]
     documented = re.findall(r"^\d+\. `(\S+)` `(\S+)` ", section, re.MULTILINE)
     assert len(documented) == len(section.strip().splitlines()) > 0
     for request_calls in calls[title]:

@@ -1,4 +1,4 @@
-"""The steps and expectations of a scenario, as listed in `tests/scenarios/README.md`."""
+"""The steps and expectations of a scenario, as listed in `tests/scenarios/run.py`."""
 
 from __future__ import annotations
 
