@@ -16,7 +16,9 @@ class Entry(Redacted):
 
     Attributes:
         value: The decoded value. `repr` omits it, because it may be a session or a credential.
-        version: The version, which can be passed to `cas`.
+        version: The version, which can be passed to `cas`. A new key does not always start at 1.
+            Once a node has more than 10,000 deleted keys, new keys can start higher, which ensures
+            that no version is reused.
         ttl: Seconds until the value expires, or None if it does not expire.
     """
 

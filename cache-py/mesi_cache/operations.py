@@ -158,7 +158,8 @@ class CacheOperations(ABC):
             keys: The keys to read.
 
         Returns:
-            The values by key. Absent keys are omitted.
+            The values by key. Absent keys are omitted, and so are unavailable keys with
+            `miss_on_outage`.
         """
         stored_keys = _stored_keys(keys)
         responses = await self._read_many(list(stored_keys))
@@ -195,6 +196,8 @@ class CacheOperations(ABC):
         Args:
             key: The key to write.
             value: Bytes, a JSON-serializable value, or any value that the serializer accepts.
+                JSON values are returned as `json.loads` would decode them. Integers bypass the
+                serializer, so that `incr` works on them.
             ttl: Seconds or a `timedelta` until the value expires, or None for no expiry.
             idempotency_key: Makes the write safe to retry. Repeating the call with the same key on
                 any node within an hour returns the same result and has no further effect.
@@ -394,14 +397,19 @@ class CacheOperations(ABC):
 
         When this returns, no node serves a matching value that was written before the call. Keys
         that are written during the call may remain. The time grows with the number of matching
-        keys, and the cluster keeps serving other requests meanwhile.
+        keys, and the cluster keeps serving other requests meanwhile. With Redis as the store, this
+        also deletes matching keys that other applications wrote.
+
+        The keys have no single home, so during an outage a client tries again in every call, for up
+        to 5 s longer than its `timeout`. If a node fails while the request is in flight, the client
+        raises instead of repeating it, because a late copy could delete newer values.
 
         Args:
             prefix: The beginning of the keys to delete, such as the namespace `"user:7:"`. It can
                 have up to 200 bytes.
 
         Returns:
-            The number of deleted keys.
+            The number of deleted keys. It can be too low if a node fails during the call.
 
         Raises:
             CacheUnavailable: Some keys may remain. It is safe to repeat the call.

@@ -44,6 +44,10 @@ class PickleSerializer:
     readers. That client can still delete a value, or replace it with plain JSON or with another
     signed value. Values are not encrypted.
 
+    Reading a binary value without a valid signature raises `UnreadableValue`. To rotate the secret,
+    pass the old one in `fallback_secrets`. The cache rejects the plain `pickle` module as a
+    serializer.
+
     Example:
         cache = CacheClient(urls, serializer=PickleSerializer(os.environ["SECRET_KEY"]))
 

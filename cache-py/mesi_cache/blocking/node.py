@@ -79,7 +79,12 @@ _prepared_loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
     """A blocking embedded node. See `mesi_cache.CacheNode` for the arguments and methods.
 
-    The node runs in a background thread. Hits are served in the calling thread.
+    The node starts on first use, runs in a background thread, and stops when the interpreter exits.
+    Hits are served in the calling thread.
+
+    If a process has used a node with a list of addresses from only one thread and then forks, as
+    `gunicorn --preload` does, it first releases its address for the workers. Its next call claims
+    an address again. A node that has `peers` on other machines keeps its address.
     """
 
     @signature_of(embedded.CacheNode)

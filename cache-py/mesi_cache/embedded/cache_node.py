@@ -68,6 +68,17 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
     Every method that accesses a key can raise `CacheUnavailable`, within 5 s, if the key's home
     does not respond. An invalid key or value raises `TypeError` or `ValueError`.
 
+    Processes that share a list of addresses must use the same `data_dir`. A node that is started
+    with another directory does not serve outdated values, but it may lose its keys. Root gives the
+    files that it creates to the owner of the directory. A process that cannot open an address logs
+    the file's name and tries the others. If its user has access to none of them, it raises an error
+    that is both a `ConfigError` and a `CacheError`.
+
+    If the data directory is deleted, the node restarts within a few seconds. If only some files are
+    deleted, it may refuse to restart. Calls then raise `CacheUnavailable`, whose message names the
+    remedy. The node maps SQLite's `-shm` file, so a full copy-on-write volume, such as btrfs, can
+    kill the program with SIGBUS.
+
     Example:
         async with CacheNode(addr="127.0.0.1:9000", peers=["http://127.0.0.1:9001"]) as cache:
             await cache.set("city", "Balikpapan")
@@ -147,7 +158,9 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
 
         Raises:
             ConfigError: The port or the data directory is unavailable, or the list of addresses
-                has changed in a way that would abandon the stored keys.
+                has changed in a way that would abandon the stored keys. That is the case if it
+                mixes two clusters, keeps only an address that never finished joining, or changes
+                before all of the first addresses have connected. The message names the remedy.
         """
         await self._member.start()
         return self

@@ -143,14 +143,38 @@ class Memoizer(ABC):
         """Cache the results of a coroutine function, and compute each one in a single process.
 
         Call `invalidate(...)` on the decorated function to delete the result for some arguments, or
-        `invalidate_all()` for all of them. A call raises TypeError if the cache cannot store a
-        faithful copy of the result.
+        `invalidate_all()` for all of them. The latter is a single write, so the results occupy
+        storage until they expire, are replaced or are evicted. A result whose computation began
+        before an invalidation is not cached, and neither is an exception.
+
+        Equal arguments produce the same key in every process. Arguments that cannot be compared by
+        value, such as `self`, need a `key` function. Put `@classmethod` below this decorator.
+
+        A cached result has the same types and values as the original, or else the call raises
+        TypeError. Dates, decimals, UUIDs, sets, tuples and enums need no declaration. Dataclasses,
+        pydantic models and msgspec structs need a return annotation or `type` with their exact
+        class. If the cache has a serializer, results are stored with it, and it must restore their
+        types. For example, `json` does not restore a tuple.
+
+        A result that is too large is returned but not cached, and a warning names the limit. That
+        is 16 MiB for an embedded node, and the node's `--max_body_bytes` for a client.
+
+        While the cache is unavailable, the function is called directly. Detecting an outage delays
+        calls by half a second, once for each node that is down, and logs a warning. A burst of
+        calls or a blocked event loop does not count as an outage, but can delay the detection of
+        one until the client's `timeout`.
+
+        A call that re-enters itself with the same arguments runs the function directly. So does a
+        call from inside another memoized function after it has waited for 20 s, because two
+        computations may be waiting for each other.
 
         Args:
             function: The function, if the decorator is used without arguments.
             ttl: Seconds or a `timedelta` until a result expires, or None to keep it until it is
                 invalidated.
-            prefix: The prefix of the cache keys. The default is the function's qualified name.
+            prefix: The prefix of the cache keys. The default is the function's module and qualified
+                name. Pass it if those do not identify the function, for example in different
+                scripts that all run as `__main__`.
             key: A function that takes the same arguments and returns a string that identifies them.
             type: The exact type of the results. The default is based on the return annotation.
 

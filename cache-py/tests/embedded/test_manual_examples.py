@@ -23,13 +23,17 @@ pytestmark = pytest.mark.full
 MANUAL = Path(__file__).resolve().parents[2] / "docs" / "python.md"
 
 
-def load_example(name: str, ports: list[int]) -> ModuleType:
-    """Execute an example as a module, with the ports 9000 and 9001 replaced by `ports`."""
+def load_example(name: str, ports: list[int], **variables: object) -> ModuleType:
+    """Execute an example as a module that starts with `variables`.
+
+    The ports that count from 8000 or 9000 are replaced by `ports`.
+    """
     text = MANUAL.read_text(encoding="utf-8")
     match = re.search(rf"<!-- example: {name} -->\n```python\n(.*?)```", text, re.DOTALL)
     assert match is not None
-    source = match[1].replace(":9000", f":{ports[0]}").replace(":9001", f":{ports[1]}")
+    source = re.sub(r":[89]00(\d)", lambda port: f":{ports[int(port[1])]}", match[1])
     module = ModuleType(f"example_{name}")
+    vars(module).update(variables)
     exec(compile(source, f"python.md {name}", "exec"), module.__dict__)  # noqa: S102 - trusted source
     return module
 
@@ -124,10 +128,14 @@ async def test_serializer_example(
     assert capsys.readouterr().out == "2026\n"
 
 
-async def test_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    # No node listens on the example's first address, so the client must fail over.
+async def test_client_and_memoize_examples(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run_examples(ports: list[int]) -> None:
+        with load_example("client", ports).cache as cache:
+            load_example("memoize", ports, cache=cache)
+
+    # No node listens on the example's first two addresses, so the client must fail over.
     async with nodes(1, tmp_path) as (node,):
-        await asyncio.to_thread(
-            load_example, "client", [*free_ports(1), int(node.url.split(":")[2])]
-        )
-    assert capsys.readouterr().out == "Balikpapan\n"
+        await asyncio.to_thread(run_examples, [*free_ports(2), int(node.url.split(":")[2])])
+    assert capsys.readouterr().out == "Balikpapan\nunknown\nloading 7\nloading 7\n"
