@@ -10,6 +10,10 @@ Example:
     }
 
 Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are accepted for reading.
+A value with an invalid signature is a miss.
+
+A key can be a session ID, so warnings do not contain keys. They show the first 12 digits of the
+SHA-256 of the full key, including its namespace.
 """
 
 from __future__ import annotations
@@ -81,7 +85,11 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        """Atomically write a value if the key is absent, and return whether it was written."""
+        """Atomically write a value if the key is absent, and return whether it was written.
+
+        A value with an invalid signature is replaced only if this backend has reported that very
+        value as a miss. It could otherwise be a lock that a process with another secret holds.
+        """
         full_key = self.make_and_validate_key(key, version)
         return self._web_cache.add(full_key, value, self._to_ttl(timeout))
 
@@ -107,7 +115,11 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         return self._web_cache.touch(full_key, self._to_ttl(timeout))
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        """Atomically add to a number, and return the sum. Raise ValueError if the key is absent."""
+        """Atomically add to a number, and return the sum. Raise ValueError if the key is absent.
+
+        This is one request for 64-bit integers. Other numbers use compare-and-set, which raises
+        `CacheUnavailable` if other writers keep winning until the `timeout`.
+        """
         full_key = self.make_and_validate_key(key, version)
         try:
             return self._web_cache.increment_existing(full_key, delta)
@@ -115,7 +127,10 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
             raise ValueError(f"Key '{key}' not found") from None
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int | None:
-        """Move a value to another version, and return that. Raise ValueError if it is absent."""
+        """Move a value to another version, and return that. Raise ValueError if it is absent.
+
+        The time to live is reset to the default, as in Django's own backends.
+        """
         new_version: int = (self.version if version is None else version) + delta
         full_key, new_key = (self.make_and_validate_key(key, n) for n in (version, new_version))
         try:
@@ -135,9 +150,13 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
     def delete_prefix(self, prefix: str, version: int | None = None) -> int:
         """Delete all keys that start with a prefix. Django's own backends lack this method.
 
+        A custom `KEY_FUNCTION` must return a fixed text followed by the whole key. This method
+        cannot detect a function that changes only some other keys, such as long ones. If a node
+        fails, this method behaves like `clear`, and the returned number can be too low.
+
         Args:
-            prefix: The beginning of the keys. A custom `KEY_FUNCTION` must keep the key at the end
-                of its result.
+            prefix: The beginning of the keys. It can have 200 bytes, including the namespace,
+                `KEY_PREFIX` and the version.
             version: The version of the keys. The default is the `VERSION` setting.
 
         Returns:
@@ -209,7 +228,12 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
         return None if seconds is None else max(round(seconds), 1 if seconds else 0)
 
     def clear(self) -> None:
-        """Delete all keys in this backend's namespace."""
+        """Delete all keys in this backend's namespace.
+
+        If a node fails during the call, `ClientCache` repeats the request on another node. A frozen
+        node that resumes can still carry out its copy of the request, which also deletes newer
+        values. At the start of an outage, the call can wait 5 s longer than `timeout`.
+        """
         self._web_cache.clear()
 
     # The inherited versions of these methods do not call the synchronous methods above.
@@ -261,6 +285,10 @@ class EmbeddedCache(_Backend):
 
     `LOCATION` lists one address for each process that may run. `OPTIONS` takes the arguments of
     `mesi_cache.CacheNode`, and also `namespace`, `ignore_exceptions` and `ignore_write_errors`.
+
+    Aliases that share addresses must have the same options, except for those three. Otherwise the
+    second alias raises `ImproperlyConfigured`. If one of them has `ignore_exceptions`, the others
+    cannot use `miss_on_outage`.
     """
 
     _is_embedded = True

@@ -7,6 +7,7 @@ Example:
     cache = flask_caching.Cache(app)
 
 Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are accepted for reading.
+The notes of `mesi_cache.django` on warnings, `add`, `incr` and `clear` apply here too.
 """
 
 from __future__ import annotations

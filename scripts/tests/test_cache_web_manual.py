@@ -1,7 +1,8 @@
-"""Run the examples of the cache's pages on web frameworks and on binary values."""
+"""Run the examples of the cache's pages on web frameworks and on HTTP and commands."""
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,9 @@ from testkit.cluster import free_port
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 
+DEFINE_COMMAND = f"""
+mesi-cache() {{ PYTHONPATH={shlex.quote(str(ROOT / "cache-py"))} python -m mesi_cache "$@"; }}
+"""
 USE_DJANGO = """
 import asyncio, decimal
 from django.conf import settings
@@ -62,15 +66,16 @@ assert cache.delete_many("forever") == ["forever"] and not cache.has("forever")
 
 
 @pytest.mark.parametrize(
-    ("heading", "usage"), [("Django", USE_DJANGO), ("Flask", USE_FLASK)], ids=["django", "flask"]
+    ("framework", "usage"), [("Django", USE_DJANGO), ("Flask", USE_FLASK)], ids=["django", "flask"]
 )
-def test_framework_example(tmp_path, heading, usage):
-    pytest.importorskip("django" if heading == "Django" else "flask_caching")
+def test_framework_example(tmp_path, framework, usage):
+    pytest.importorskip("django" if framework == "Django" else "flask_caching")
     blocks = code_blocks("cache-py/docs/web-frameworks.md")
     examples = {block.heading: block.text for block in blocks}
     # The embedded nodes are also the cluster that the example's client connects to.
-    glue = 'CLIENT = CACHES["default"]' if heading == "Django" else START_NODES
-    source = "\n".join([examples[heading], glue, examples["EmbeddedCache"]])
+    glue = 'CLIENT = CACHES["default"]' if framework == "Django" else START_NODES
+    embedded = examples["Run without a separate cluster"]
+    source = "\n".join([examples[f"Set up {framework}"], glue, embedded])
     ports = [free_port() for _ in range(3)]
     source = re.sub(r":[89]00(\d)", lambda match: f":{ports[int(match[1])]}", source)
     source = source.replace('"/var/lib/shop/cache"', repr(str(tmp_path)))
@@ -87,9 +92,18 @@ def test_framework_example(tmp_path, heading, usage):
 
 
 @pytest.mark.skipif(sys.platform == "win32" or not shutil.which("curl"), reason="requires curl")
-async def test_binary_values_and_clearing(tmp_path):
+async def test_http_and_command_examples(tmp_path):
     with SessionRunner("cache", tmp_path) as runner:
         await runner.run_examples("cache-py/README.md", "Run it")
         for port in (8000, 8001, 8002):
             await runner.poll(f"curl 127.0.0.1:{port}/members", '"backups":{"state":"in_sync"')
-        await runner.run_examples("cache-py/docs/http.md", "Binary values and clearing")
+        await runner.run_examples("cache-py/docs/http.md", "Write, read and delete a value")
+        await runner.run("curl 127.0.0.1:8000/read?key=city", '{"error":"Key not found"}')
+        await runner.run_examples(
+            "cache-py/docs/http.md", "Store binary values and delete by prefix"
+        )
+        with (tmp_path / ".profile").open("a") as profile:
+            profile.write(DEFINE_COMMAND)
+        await runner.run("export MESI_CACHE_URL=127.0.0.1:8000")  # The runner replaces the port.
+        output = await runner.run_examples("cache-py/docs/http.md", "Use the command line")
+        assert output.split() == ["Balikpapan", "0"]  # `clear` finds no key left.

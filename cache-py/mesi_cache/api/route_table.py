@@ -42,7 +42,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             handlers.read,
             "Read a key",
             description="Returns the latest acknowledged value, from this node's cache or else "
-            "from the key's home.",
+            "from the key's home. Use `/mread` for a key that is too long for a URL.",
             prepare=handlers.prepare_read,
             query=schemas.KeyQuery,
             response_types=(responses.ReadResponse,),
@@ -59,7 +59,10 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
             handlers.write,
             "Write a key",
             "write",
-            description="Stores a value. After the response, no node serves the previous value.",
+            description="Stores a value. After the response, no node serves the previous value. "
+            "The value is stored without insignificant whitespace. Numbers are returned exactly as "
+            "they were written, and integers can have up to 308 digits. A binary value is the "
+            'object `{"$mesi_bytes":"<base64>"}`.',
             query=schemas.WriteQuery,
             body=schemas.Write,
             headers=_IDEMPOTENT,
@@ -218,8 +221,17 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Cancel a write whose response was lost",
             "write",
             description="Reports for each key whether the request with this `write_id` has changed "
-            "it. If not, the request can no longer change it. Send this within five minutes of "
-            "that request, and before the session's next one. It is safe to repeat.",
+            "it. If not, the request can no longer change it. It is safe to repeat.\n\n"
+            "1. Choose a random session name of 16 to 32 letters or digits. A session can have "
+            "only one request in flight.\n"
+            "2. Add `?write_id=SESSION-NUMBER` to each write, with a number that increases. Every "
+            "`POST` route that changes keys accepts it, except for `/clear`.\n"
+            '3. If there is no response, or a 503 with `"definite":false`, send this request to '
+            "any node within five minutes, and before the session's next write. Pass the "
+            "`write_id`, and the write's `keys` in their original order.\n"
+            "4. Check the `status` of each result. `applied` comes with the write's `version`, and "
+            "with the `value` of an increment. `canceled` means that the write has not changed the "
+            "key and never will, so you can send it again with the next number.",
             body=schemas.CancelWrites,
             response_types=(responses.CancelResponse,),
             responses={
@@ -255,7 +267,8 @@ def _diagnostic_routes(handlers: Handlers) -> tuple[Route, ...]:
             "/lines",
             handlers.lines,
             "List the cached lines, least recently used first",
-            description="Lists this node's copies without changing their eviction order.",
+            description="Lists this node's copies without changing their eviction order. A key of "
+            "more than 256 bytes is stored and shown as its beginning and its hash.",
             query=schemas.LinesQuery,
             response_types=(documented.LinesResponse,),
         ),

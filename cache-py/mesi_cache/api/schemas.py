@@ -25,7 +25,8 @@ IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
     "name": IDEMPOTENCY_KEY, "in": "header", "required": False,
     "schema": {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[!-~ ]+$",
                "examples": ["visit-1"]},
-    "description": "Makes the request safe to retry on any node for one hour",
+    "description": "1 to 256 visible ASCII characters that make the request safe to retry on any "
+                   "node for one hour",
 }  # fmt: skip
 WRITE_ID_PATTERN = "([0-9A-Za-z]{16,32})-([0-9]{1,18})"
 MAX_TTL_MS = 10 * 365 * 86_400_000
@@ -52,7 +53,7 @@ class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /write` and `POST /add`, and one item of `POST /mwrite`.
 
     Attributes:
-        key: The key, of up to 64 KiB. Example: "city"
+        key: The key, of 1 byte to 64 KiB without NUL characters. Example: "city"
         value: Any JSON value. Example: "Balikpapan"
         ttl_ms: Milliseconds until the value expires. Omit it for no expiry. Example: 60000
     """
@@ -66,7 +67,7 @@ class Cas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /cas`.
 
     Attributes:
-        key: The key, of up to 64 KiB. Example: "city"
+        key: The key, of 1 byte to 64 KiB without NUL characters. Example: "city"
         expected_version: The required current version, or 0 if the key must be absent. Example: 0
         value: Any JSON value. Example: "Balikpapan"
         ttl_ms: Milliseconds until the value expires. Omit it to keep the expiry time, or pass 0 to
@@ -83,7 +84,7 @@ class Delete(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /delete`.
 
     Attributes:
-        key: The key, of up to 64 KiB. Example: "city"
+        key: The key, of 1 byte to 64 KiB without NUL characters. Example: "city"
     """
 
     key: Key
@@ -109,7 +110,7 @@ class Touch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /touch`.
 
     Attributes:
-        key: The key, of up to 64 KiB. Example: "city"
+        key: The key, of 1 byte to 64 KiB without NUL characters. Example: "city"
         ttl_ms: Milliseconds from now until the value expires, or 0 for no expiry. Example: 60000
     """
 

@@ -14,6 +14,10 @@ a while, so that a restart does not evict values for which there is space again 
 
 Delaying the new backups instead would leave keys with a single copy. Hits and loads do not reach a
 key's backup, so after a failover, eviction follows the order of the writes.
+
+Each home orders its own keys, and evicts those that some node has cached later. It logs the number
+of evictions every ten seconds. While a node may exceed the limit for a stopped member, it starts to
+evict for disk space only when less than an eighth is free.
 """
 
 from __future__ import annotations
