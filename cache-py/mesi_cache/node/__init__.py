@@ -5,7 +5,7 @@ Read the modules in this order:
     member.py            The order of a start, the socket and the HTTP server.
     node.py              Connects the parts below, and handles the events of the peer connections.
     client_calls.py      Starts reads and writes.
-    executor.py          Executes the core's effects.
+    executor.py          Executes the core's effects, with the safety checks of production.
     commit_queue.py      Holds steps until the log is durable.
     driver.py            The executor's interface to the background work.
     lifecycle/           Decides whether the data directory may be used.

@@ -6,6 +6,9 @@ breadth-first and makes every possible move from each world. Equivalent worlds (
 are visited once. A key's *home* is the node that stores it. A node's messages to itself and its
 loads from main memory (its backing store) complete immediately.
 
+The budget covers lost and duplicated messages, crashes, evictions and clock jumps. A world with too
+many messages in flight is checked but not explored further.
+
 When a world has no moves left, the checker advances time without further faults and asserts that
 every waiting client gets a response. This detects deadlocks.
 """

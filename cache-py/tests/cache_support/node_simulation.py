@@ -10,6 +10,14 @@ the procedures in the manual. The simulation checks that:
 * The cluster fails over or restarts at a random time scale (see `testkit.sim.liveness`).
 * No node halts or logs an error.
 
+The server is unmodified, and runs in virtual time with real log and SQLite files. The seed decides
+when each job of a worker thread runs, and how much of the unsynced log survives a power failure.
+Each run combines crashes, pauses, partitions, clock steps and disk faults. Readers with near caches
+are killed, frozen, suspended and cut off too, also during `clear`, eviction and expiry.
+
+The files `sim/test_node_*.py` and `sim/test_near_cache.py` use the same nodes for single scenarios.
+They assert exact bounds, such as the time of a failover.
+
 Replay a seed with `python -m cache_support.node_simulation SEED`, in the tests directory.
 """
 

@@ -1,7 +1,8 @@
 """Linearizability of per-key histories on real processes under faults.
 
 `SOAK=1` enables a soak test that injects random combinations of faults for `SOAK_MINUTES` (default
-10).
+10). It runs three processes under up to three simultaneous faults. `SOAK_FLAGS` sets further flags
+of the nodes.
 """
 
 from __future__ import annotations

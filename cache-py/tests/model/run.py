@@ -1,6 +1,29 @@
 """Run the model checker and print the number of states that each case reaches.
 
 Usage: python run.py [NAME...] [--worlds N] [--deviations N] [--all]
+
+`cache_support/model_checker.py` explains the search. The test suite explores 14 small cases
+completely (about 11,000 states), and the beginning of 13 larger ones. These large cases have been
+explored completely, each within minutes and with this number of states:
+
+    three nodes that read and write                 2,732
+    a lost message between readers                 11,981
+    three nodes, a crash, and leases               27,419
+    three nodes, two keys, evictions               54,683
+    a crash, and leases                           183,059
+    three nodes, an idempotent write, a crash      21,298
+    an idempotent write under all faults           77,260
+    a node joins, both write                        8,440
+
+The remaining large cases have not been explored completely. They include a crash during a join,
+evictions combined with a lost message, and a paused node.
+
+The cases of `cache_support/failover_model.py` use a bounded search. Each has a fault of its own,
+such as a crash of the home and its return, and a client that holds a copy in a near cache.
+`--deviations` sets how many further faults one schedule may have. With one, a case has up to about
+1,700 schedules and takes a few minutes, so the test suite runs a sample.
+
+`cache_support/near_model.py` explores one home and two clients with near caches completely.
 """
 
 from __future__ import annotations
@@ -33,7 +56,9 @@ def _peak_mb() -> int:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("names", nargs="*", help="cases to explore (default: all small ones)")
     parser.add_argument("--worlds", type=int, default=1_000_000, help="maximum number of states")
     parser.add_argument(

@@ -7,8 +7,23 @@ evictions and lease expiries. With `--cluster`, each test runs 200 times on thre
 With `--failover`, each test runs 200 times in a simulation with backups in which one node fails.
 
 The output is `NAME ok` or `NAME FAILED seed N: OUTCOME` for each test, and then a summary. The exit
-status is 0 if all tests passed, 1 if any failed, and 2 for an invalid file. README.md in this
-directory describes the file format.
+status is 0 if all tests passed, 1 if any failed, and 2 for an invalid file.
+
+A file is a JSON list of tests like this one:
+
+    {"name": "SB",
+     "threads": [[["w", "x", 1], ["r", "y", "r0"]], [["w", "y", 1], ["r", "x", "r1"]]],
+     "forbidden": {"r0": 0, "r1": 0}}
+
+Every key starts at 0. Each thread is a client that waits for a response before it sends its next
+request. Threads are assigned to nodes in round-robin order. A read stores its result in a register
+such as `r0`. In `forbidden`, a key such as `x` stands for that key's final value.
+
+A test fails if one run matches all entries of `forbidden`. A test without forbidden outcomes only
+has to terminate.
+
+With `--failover`, the failing node is killed, frozen or cut off, and its threads continue on the
+next node. In half of those runs, a client holds a copy in a near cache, and can fail too.
 """
 
 from __future__ import annotations
@@ -280,7 +295,9 @@ async def _run_once(
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("files", nargs="+", metavar="FILE.json")
     parser.add_argument(
         "--runs",

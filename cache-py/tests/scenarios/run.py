@@ -4,8 +4,57 @@ Usage: python run.py FILE.json... [--only ID] [--step | --html FILE]
 
 The output is `ID ok` or `ID FAILED at step N: REASON` for each scenario, and then a summary. The
 exit status is 0 if all scenarios passed, 1 if any failed, and 2 for an invalid file. `--step` and
-`--html` show every message and the state of every node. README.md in this directory describes the
-file format.
+`--html` show every message and the state of every node.
+
+A file is a JSON list of scenarios like this one. Every invariant is checked after each step.
+
+    {"id": "an-invalidation-overtakes-its-grant", "source": "hazelcast #25304",
+     "config": {"nodes": ["a", "b", "c"], "capacity": 4}, "keys": {"x": "a"},
+     "steps": [["write", "a", "x", 1, "w"], ["flow"], ["read", "b", "x", "r"],
+               ["deliver", "b", "a", "GetS"]]}
+
+With `"copies": 2` in `config`, each key has a backup. With `"auto_heartbeats": true`, heartbeats
+and lease renewals arrive after each step, unless they are queued behind another message.
+
+`keys` maps each key to its home. The lease is 1000 ms, unacknowledged messages are resent after
+100 ms, and client requests time out after 4000 ms. In the steps below, `call` is a label for a
+client request, and a question mark marks an optional argument.
+
+    ["read", node, key, call]                 Start a read.
+    ["write", node, key, value, call, ttl_ms?]
+                                              Start a write.
+    ["incr", node, key, by, call]             Start an increment.
+    ["cas", node, key, version, value, call]  Start a compare-and-set.
+    ["delete", node, key, call]               Start a delete.
+    ["deliver", from, to, kind?]              Deliver the oldest message, or the oldest of that
+                                              kind.
+    ["drop", from, to, kind?]                 Drop that message.
+    ["duplicate", from, to, kind?]            Duplicate that message.
+    ["flow"]                                  Deliver messages until none is in flight.
+    ["pass", ms]                              Advance all clocks without delivering messages.
+    ["wait", ms]                              Advance all clocks, and deliver all messages every
+                                              50 ms.
+    ["timeout"]                               Advance all clocks until a timer has an effect, for at
+                                              most 5 s. Only heartbeats are delivered.
+    ["cut", node, node], ["heal", node, node]
+                                              Cut or restore a link in both directions. A cut link
+                                              loses its messages.
+    ["crash", node]                           Stop the node. Messages to it are lost.
+    ["evict", node]                           Evict the node's least recently used line.
+    ["restart", node]                         Start the node from its log. A running node crashes
+                                              first.
+    ["say", "text"]                           Add a caption for `--step` and `--html FILE`.
+    ["expect", {node: {key: state}}]          Assert the states of lines.
+    ["holders", key, home, backup?]           Assert which nodes store the key, in the view of every
+                                              running node.
+    ["answered", call, {…}]                   Assert fields of a response: `value`, `version`,
+                                              `state`, `hit`, `missing`, `status`, `unavailable` or
+                                              `definite`.
+    ["waiting", call…]                        Assert that the requests have no response yet.
+    ["on_its_way", from, to, kind…]           Assert that exactly these messages are in flight,
+                                              oldest first.
+    ["logged", home, key, value…]             Assert the values in the home's log for the key.
+                                              `null` is a delete.
 """
 
 from __future__ import annotations

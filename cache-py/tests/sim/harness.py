@@ -1,6 +1,14 @@
 """The scenarios of the deterministic simulation of a whole cluster.
 
 To replay a seed, run `make sim SERVICE=cache SEED=123`.
+
+The simulation runs the core. It drops and reorders messages, partitions the network, simulates
+power failures, pauses and kills nodes, changes the membership and lets clocks drift. It checks
+`cache_support/invariants.py` after every event, and the resulting histories must be linearizable.
+
+The scenarios with backups also check after every event that each holder of a key has every
+acknowledged write, and that all valid member leases belong to one term. In `canceled_writes`,
+clients cancel late writes, which must then never take effect.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Damaged files on real nodes in virtual time (guarantee 13). `DISK_MATRIX=all` runs every case."""
+"""Damaged files on real nodes in virtual time (guarantee 13). `DISK_MATRIX=all` runs every case.
+
+Each file is combined with each kind of damage and each order of restarts. The database and the log
+are also combined with each member.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Operators' mistakes and tools on real nodes in virtual time (guarantees 3 and 13)."""
+"""Operators' mistakes and tools on real nodes in virtual time (guarantees 3 and 13).
+
+These tests run a sample of the generated mistakes. For more, run
+`python -m testkit.mistakes cache --minutes 20`.
+"""
 
 from __future__ import annotations
 

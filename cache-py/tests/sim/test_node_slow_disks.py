@@ -1,4 +1,7 @@
-"""Hung, slow and full disks on real nodes in virtual time (guarantee 14)."""
+"""Hung, slow and full disks on real nodes in virtual time (guarantee 14).
+
+Each fault is combined with each member and each mode of durability.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The work of routine events on real nodes that have data, in virtual time."""
+"""The work of routine events on real nodes that have data, in virtual time.
+
+The tests count the work of a restart, a failover, a new disk and a new member at two sizes.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,13 @@ member has acknowledged its `Recall`. The acknowledgments usually take milliseco
 Only the home expires a value, in an ordinary transaction, so coherence does not depend on any
 agreement between clocks. A cache stops serving its copy slightly earlier, by its own monotonic
 clock, and sends the read to the home.
+
+Sharers acknowledge to the home. An invalidating write takes five event loop iterations, four frames
+and six wake-ups, and involves no task, thread or timer. In DASH (Lenoski et al., ISCA 1990),
+sharers acknowledge directly to the writer, which would save a small part of that latency. However,
+the home would then log a write while older copies are still valid, which violates the invariant
+that the other correctness arguments rely on. The home would still need every acknowledgment,
+because only the home tracks leases. The number of transient states in the requester would double.
 """
 
 import heapq
