@@ -1,6 +1,6 @@
 """Tests that data written by earlier releases can still be read.
 
-`fixtures/README.md` describes the archives, and `fixtures/make.py` creates them.
+`fixtures/make.py` describes the archives and creates them.
 """
 
 from __future__ import annotations
