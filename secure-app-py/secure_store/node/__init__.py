@@ -10,9 +10,12 @@ engine.py         driving the state machine
 pending.py        requests that wait for the state machine
 authenticator.py  validating tokens
 authorizer.py     checking permissions
+static_roles.py   the roles that limit a static token's descendants
 key_reader.py     reads
+cursor.py         the position in a listing
 write_gate.py     the checks around a write
 audit_outbox.py   an audit entry for every decided write
+key_rotation.py   rotating the data key and the master key
 health.py         readiness, status and metrics
 disk_monitor.py   slow, full and damaged disks
 lifecycle/        whether the data directory may be used

@@ -1,5 +1,8 @@
 """The store's access rules as an executable model. It shares no code with the store.
 
+`sim/test_access_model.py` compares it with two real nodes on seeded sequences of grants, changes,
+revocations, expiries, restarts and failovers.
+
 A request is allowed if its token is valid and each of the token's *limits* allows it. A limit is a
 set of roles, whose rules are looked up at the time of the request. A token's limits are:
 

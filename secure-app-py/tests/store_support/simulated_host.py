@@ -3,6 +3,10 @@
 `testkit.sim.machines` provides the clocks, threads and disks. This module adds the parts that only
 the store uses: its TCP listener, SIGHUP and the boot ID. TLS handshakes are real, so the processes
 check each other's certificates, but the data is not encrypted.
+
+The nodes use real files, and a power failure removes the commits and audit entries that were not
+synced. The seed determines when each thread runs, so the same seed replays the same run. A failure
+prints the nodes' logs.
 """
 
 from __future__ import annotations
