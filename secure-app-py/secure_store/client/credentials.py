@@ -58,7 +58,8 @@ class CredentialMethods(ABC):
     async def login(self, role_id: str, secret_id: str) -> NewToken:
         """Log in with an AppRole, and use the new token for all further requests.
 
-        Call `renew_self` before the token expires, or log in again.
+        Call `renew_self` before the token expires, or log in again. If the client has to retry the
+        login, that can issue a second token, and counts as another use of the secret ID.
 
         Args:
             role_id: The AppRole's role ID.

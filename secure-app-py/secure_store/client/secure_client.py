@@ -205,7 +205,9 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
         Args:
             key: The key to write.
-            value: Any value that can be represented as JSON.
+            value: Any value that JSON can represent exactly. That excludes infinity, bytes, sets,
+                dates, and dictionaries with keys that are not strings. A `Decimal` is stored with
+                all its digits.
             expected_version: Write only if this is the current version. With 0, write only if the
                 key has no value.
             ttl: Lifetime of the value, in seconds or as a `timedelta`.
@@ -406,6 +408,12 @@ class SecureClient(CredentialMethods, AsyncOnly):
         The watch starts before this client's next read or write of a key, even if the iteration
         begins later. To keep a copy of some keys, call this method, read the keys, and then
         iterate. The blocking client connects in this call. Errors are raised by the iterator.
+
+        Unless the iteration has already begun, the asyncio client obtains the starting position
+        with one more request, which counts toward a token's `uses`. The call may be in a task that
+        was just created, provided that the task calls `watch` before its first `await`. If the
+        client cannot reach the primary within 2 s, the reads proceed, and the watch begins with a
+        change of the kind `lost`.
 
         If the stream breaks or the primary changes, the client reconnects and resumes where it left
         off. While a node reports that there is no primary, the client waits for one.

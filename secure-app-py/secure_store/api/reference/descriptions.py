@@ -26,8 +26,8 @@ OPERATIONS = {
         "the key."
     ),
     "destroy": (
-        "Removes one version, or a key with its whole history. This cannot be undone. Needs "
-        "`destroy` on the key."
+        "Removes one version, or a key with its whole history. This cannot be undone. Removing a "
+        "key also resets its version numbers. Needs `destroy` on the key."
     ),
     "list_keys": (
         "Returns one page of the keys on which the caller has `list`. Continue until `next` is "
@@ -43,9 +43,12 @@ OPERATIONS = {
     ),
     "watch": (
         "Streams `set`, `delete`, `undelete` and `destroy` as server-sent events, for the keys "
-        "that the caller may read. Reconnect with `Last-Event-ID` to resume. A `lost` event means "
-        "that changes were missed, that the caller's permissions have changed, or that the value "
-        "of the `key` and `version` in the event is no longer readable."
+        "that the caller may read. Reconnect with `Last-Event-ID` to resume, and treat event IDs "
+        "as opaque. A `lost` event means that changes were missed, or that the caller's "
+        "permissions have changed. A `lost` event with a `key` and a `version` replaces a `set` "
+        "whose version is deleted, destroyed, expired or no longer retained when the event is "
+        'sent. The `set` event of a Terraform state over 1 MiB has `"too_large":true` and a null '
+        "`value`, so fetch that value with `GET /get`."
     ),
     "read_audit": (
         "Returns entries from the audit log of this node or its peer. Needs `audit` on `audit`."
@@ -93,7 +96,8 @@ OPERATIONS = {
     ),
     "login": (
         "Returns a token with the roles of the AppRole or the JWT role. Needs no token. Failed "
-        "AppRole logins are rate-limited for each address and role ID."
+        "AppRole logins are rate-limited for each address and role ID. The audit entry of an "
+        "AppRole login names the AppRole, the secret ID's accessor and the new token's accessor."
     ),
     "list_approles": (
         "Returns the name of each AppRole for which the caller has `admin` on `approles/<name>`."
@@ -130,7 +134,12 @@ OPERATIONS = {
     "get_policy": ("Returns the rules of one role. Needs `admin` on `policies`."),
     "put_policy": (
         "Creates a role or replaces its rules, with immediate effect on existing tokens. A change "
-        "that would lock the caller out of the policies gets 409. Needs `admin` on `policies`."
+        "that would lock the caller out of the policies gets 409. The response lists rules "
+        "without effect and access that grows in `warnings`. If the role is also in the policies "
+        "file, the stored policy overrides it, which causes a warning here, in the log and in "
+        "`/readyz`. Removing the role from the file revokes nothing, so that warning lasts until "
+        "the stored policy is deleted or the node restarts without the role in its file. Needs "
+        "`admin` on `policies`."
     ),
     "delete_policy": (
         "Deletes the policy that `PUT` has stored. The role then has its rules from the policies "

@@ -55,7 +55,11 @@ approle_group = Group(
 )
 @duration_option("token_ttl", "Lifetime of a token after a login or a renewal. Default: 1h.")
 @duration_option("token_max_ttl", "Longest total lifetime of a token. Default: 32d.")
-@duration_option("token_period", "Give tokens this lifetime, and allow renewals without limit.")
+@duration_option(
+    "token_period",
+    "Give tokens this lifetime, and allow renewals without limit. This replaces both --token_ttl "
+    "and --token_max_ttl.",
+)
 @click.option("--token_uses", type=int, help="Requests per token. Default: unlimited.")
 @duration_option("secret_id_ttl", "Lifetime of a secret ID. Default: unlimited.")
 @click.option("--secret_id_uses", type=int, help="Logins per secret ID. Default: unlimited.")
@@ -67,6 +71,8 @@ def put_approle(
 
     An existing AppRole keeps its role ID and its secret IDs. A setting that is not given returns to
     its default.
+
+    Your token needs `admin` on approles/NAME, and every permission that the AppRole's roles grant.
     """
 
     async def replace(client: SecureClient) -> tuple[Mapping[str, Any], Mapping[str, Any]]:

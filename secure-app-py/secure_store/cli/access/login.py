@@ -63,7 +63,10 @@ def login_command(
     mount: str | None,
     out: str | None,
 ) -> None:
-    """Log in with an AppRole or a JWT, and print the new token."""
+    """Log in with an AppRole or a JWT, and print the new token.
+
+    A successful login replaces the --out file atomically, and a failed one leaves it unchanged.
+    """
     if jwt_file is not None:
         if role_id or secret_id_file:
             raise ConfigError("--jwt_file takes --role, and neither --role_id nor --secret_id_file")

@@ -78,6 +78,14 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
 
     FILE contains a JSON list of rules, or an object with that list under "rules". A rule has a
     "pattern", "verbs" and an optional "effect". Use - to read from standard input.
+
+    In a role that never names `destroy`, allowing `delete` also allows `destroy`. A rule that
+    denies `destroy` prevents that for each `delete` rule whose whole pattern it covers, even from
+    another role of the same token. A rule that denies `delete` always denies `destroy` too.
+
+    The command warns about rules without effect and about access that grows. This check reports at
+    most 20 findings for a role, and compares at most 250,000 pairs of rules. It compares two roles
+    only if a token has both at that time.
     """
     _validate(role, check_role_name)
     rules = msgspec.to_builtins(_read_rules(file, role, require_role=True))

@@ -68,7 +68,12 @@ _token_options = option_group(
     ),
     click.option("--renewable", is_flag=True, help="Let the token renew itself. Requires --ttl."),
     duration_option("max_ttl", "Longest total lifetime, including renewals. Default: unlimited."),
-    click.option("--uses", type=int, help="Maximum number of uses. Default: unlimited."),
+    click.option(
+        "--uses",
+        type=int,
+        help="Maximum number of requests. Such a token works only at the primary, and cannot "
+        "create other credentials. Default: unlimited.",
+    ),
     click.option("--name", default="", help="Name to show in `token list` and the audit log."),
     out_option("token"),
 )
@@ -90,7 +95,10 @@ def create_token(
     """Create a token.
 
     The token is printed as JSON, or written to --out. It cannot be retrieved later. --token_file
-    accepts both forms.
+    accepts both forms. A role without a policy grants nothing, and causes a warning.
+
+    The audit entry of each request records the name and the roles of its token. The entries for a
+    creation and a revocation describe the affected token in `detail`.
     """
     _create(connection, options, roles, SecureClient.create_token)
 
@@ -107,6 +115,9 @@ def create_child(
     """Create a child of your own token, for example for one job.
 
     Unlike `token create`, this needs no permission. The output is the same.
+
+    Any token may create children and revoke them, unless a rule denies it `admin` on `tokens`. In
+    Vault's API, as in Vault itself, revoking another token always needs that permission.
     """
     _create(connection, options, roles or None, SecureClient.create_child_token)
 
@@ -141,7 +152,12 @@ def _format_json(token: NewToken) -> str:
 @duration_option("ttl", "New lifetime from now. Default: the token's original lifetime.")
 @connection_options()
 def renew_self(connection: ConnectionOptions, ttl: timedelta | None) -> None:
-    """Extend the lifetime of your own token."""
+    """Extend the lifetime of your own token.
+
+    The token expires no later than its parent, and no later than its --max_ttl after its creation.
+    It expires no earlier than any of its children. If the token has no --max_ttl, each renewal
+    grants at most its original lifetime.
+    """
     expires_ms = run_admin_request(connection, lambda client: client.renew_self(ttl=ttl))
     echo(f"expires {format_time(expires_ms)}")
 
@@ -171,7 +187,10 @@ def capabilities(connection: ConnectionOptions, key: str) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @connection_options()
 def list_tokens(connection: ConnectionOptions, as_json: bool) -> None:
-    """List tokens by accessor, without their secrets."""
+    """List tokens by accessor, without their secrets.
+
+    A token stays in the list for an hour after it has expired.
+    """
     tokens = run_admin_request(connection, lambda client: client.tokens())
     if as_json:
         for token in tokens:
@@ -212,6 +231,9 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
     revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
     jwt:MOUNT/NAME does the same for a JWT role, with NAME in lowercase.
 
+    For a static token, the command reports 404 if there is nothing to revoke. Its output always
+    names the nodes that still accept the static token itself.
+
     Exit code 0 means that both nodes have applied the revocation. Exit code 3 means that the
     replica is unreachable and will apply it when it reconnects.
     """
@@ -228,6 +250,17 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
 
     Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles,
     secret IDs, JWT roles and mounts that descend from NAME. The exit codes are those of `revoke`.
+
+    Your token needs `admin` on `tokens` and on each affected AppRole, JWT role and configuration.
+    It also needs every permission that the adopted roles grant.
+
+    The adopted credentials keep their secrets, lifetimes and remaining uses. From then on, your
+    token's current roles limit them. Revoking your token's descendants reaches the tokens that
+    `token revoke NAME` would have reached.
+
+    An adoption never adds a permission, because the roles that both static tokens have at that
+    moment remain as limits. If NAME has no roles, it must therefore get them back first. Keep those
+    roles defined. This command prints them, and so does `token list` under LIMITED BY.
     """
     result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
     if not (result.tokens or result.approles or result.jwt_entries):

@@ -63,8 +63,14 @@ def run(
 ) -> None:
     """Run COMMAND with secrets in its environment.
 
-    The secrets are not written to disk or passed as arguments. The token is removed from the
-    environment. Put options before COMMAND, because everything after it is passed on unchanged.
+    The secrets are not written to disk or passed as arguments. COMMAND inherits neither
+    SECURE_STORE_TOKEN nor SECURE_STORE_SECRET_ID. Put options before COMMAND, because everything
+    after it is passed on unchanged.
+
+    `--prefix app` means the folder app/. If there is no such folder, it matches names such as
+    app_password, but never app2/password. The name TF_VAR_region is exported unchanged, and also as
+    TF_VAR_REGION unless that is ambiguous. A variable cannot hold a binary value, so --prefix
+    leaves such a value out with a warning.
 
     \b
     secure-store run --env PGPASSWORD=app/db/password -- psql -h db

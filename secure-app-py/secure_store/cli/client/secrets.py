@@ -61,7 +61,10 @@ def get(
     key: str,
     connection: ConnectionOptions,
 ) -> None:
-    """Print the value of KEY. Exit with code 1 if it does not exist or access is denied."""
+    """Print the value of KEY. Exit with code 1 if it does not exist or access is denied.
+
+    Text ends with a line break, and a binary value is printed unchanged.
+    """
     if as_json and out is not None:
         raise click.UsageError("--json and --out cannot be combined")
     entry = _run_on_key(connection, key, lambda store: store.get_json(key, version=version))
@@ -114,7 +117,13 @@ def set_(
 
     Prefer to omit VALUE and pass it on standard input, because arguments are visible to other users
     and remain in the shell's history. A single line is stored without its line break. Several lines
-    are stored as they are.
+    are stored as they are, including the last line break.
+
+    Empty input is rejected, and so is input that is not text unless you pass --binary. A text file
+    must be UTF-8. A binary value may have 767 KiB, and is stored as {"$base64": "..."}.
+
+    KEY=VALUE is rejected, and so is a key with an empty or "." segment, such as /app/db. Such a key
+    is accepted with --force, or if the token can already list a key that starts in the same way.
 
     \b
     secure-store set app/password < password.txt
@@ -248,7 +257,10 @@ def undelete(as_json: bool, version: int | None, key: str, connection: Connectio
 @click.argument("key")
 @client_options
 def destroy(as_json: bool, version: int | None, key: str, connection: ConnectionOptions) -> None:
-    """Permanently remove KEY with its whole history, or only the version given by --version."""
+    """Permanently remove KEY with its whole history, or only the version given by --version.
+
+    Removing the whole key also resets its version numbers.
+    """
     written = _run_on_key(connection, key, lambda store: store.destroy(key, version=version))
     _report_change(key, written, as_json)
 

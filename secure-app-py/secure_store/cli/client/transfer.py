@@ -38,7 +38,23 @@ def import_(
     """Write all secrets of FILE in one transaction. Use - to read standard input.
 
     FILE contains NAME=VALUE lines or a JSON object. Each name becomes a key in the folder --prefix.
-    A key that exists gets a new version. If anything fails, nothing is written.
+    A key that exists gets a new version. If anything fails, nothing is written. An import holds at
+    most 1,024 secrets. The file may be UTF-8 or UTF-16, with any line endings.
+
+    python-dotenv parses the lines, so quotes, `export`, comments and multi-line values work.
+    `$NAME`, `${NAME}` and `$(command)` are not expanded, and cause a warning. Base64 that is
+    wrapped over several lines needs quotes. A name that occurs twice with different values is an
+    error.
+
+    Put Windows paths in single quotes, because a backslash in double quotes starts an escape
+    sequence. Two backslashes become one even in single quotes, so write a UNC path without quotes.
+
+    Tools disagree about an unquoted value that contains ` #` or `\\n`, or has surrounding spaces,
+    so such a value causes a warning. From sops, import the output of
+    `sops -d --output-type json FILE`, which is exact.
+
+    A file that sops has encrypted is an error. So is a whole response of Vault, Kubernetes or AWS
+    Secrets Manager. The message explains how to extract the secrets.
 
     \b
     secure-store import .env --prefix app/production/
@@ -140,6 +156,10 @@ def export(
     prefix: str, file_format: str | None, out: str | None, connection: ConnectionOptions
 ) -> None:
     """Print the secrets in a folder, in a form that `import` reads.
+
+    The env format has no quoting that every reader takes literally. python-dotenv expands `${NAME}`
+    even in single quotes, unless you pass it `interpolate=False`. This command warns about each key
+    whose value python-dotenv or a shell would change.
 
     \b
     secure-store export --prefix app/production/ --out .env

@@ -69,7 +69,9 @@ def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> 
 )
 @node_options
 @click.option("--from", "source", required=True, metavar="FILE", help="The backup to restore.")
-@click.option("--without_tokens", is_flag=True, help="Discard all tokens and secret IDs.")
+@click.option(
+    "--without_tokens", is_flag=True, help="Discard all tokens and secret IDs, but keep AppRoles."
+)
 def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> None:
     """Restore a data directory from a backup.
 
