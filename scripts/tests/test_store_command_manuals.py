@@ -37,41 +37,63 @@ def _installed_command(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "secure-app-py"))
 
 
-async def test_command_and_token_examples(tmp_path):
-    with SessionRunner("secure", tmp_path) as runner:
-        for start_command in shell_commands("secure-app-py/README.md", "Run")[:2]:
-            await runner.run(*start_command)
-        output = await runner.run_examples("secure-app-py/docs/command.md")
-        assert output.split()[-3:] == ["k-123", "ana", "rahasia"]
-        assert (tmp_path / "copy.key").read_bytes() == (tmp_path / "server.key").read_bytes()
-
-        output = await runner.run_examples(
-            "secure-app-py/docs/tokens.md", "Logging in with an AppRole"
-        )
-        assert "read list" in output
-        await runner.run_examples("secure-app-py/docs/tokens.md", "Issuing tokens")
-        tokens = await runner.run("secure-store token list")
-        assert ("one-job" in tokens, "approle-web" in tokens) == (True, False)
-
-
 @pytest.fixture
-async def jwt_runner(tmp_path):
-    """Return a session that has stored a secret, and has run the JWT page's first section."""
+async def runner(tmp_path):
+    """Return a session with the README's two nodes."""
     with SessionRunner("secure", tmp_path) as runner:
         for start_command in shell_commands("secure-app-py/README.md", "Run")[:2]:
             await runner.run(*start_command)
-        output = await runner.run_examples("secure-app-py/docs/jwt.md", "Try it with your own key")
-        assert output.endswith("read list\n")
-        await runner.run("""secure-store set app/db --json '{"password": "hunter2"}'""")
-        await runner.run("export VAULT_ADDR=$STORE VAULT_CACERT=server.crt")
-        await runner.run("export VAULT_TOKEN=$SECURE_STORE_TOKEN SECURE_STORE_TOKEN=")
         yield runner
 
 
+async def test_command_examples(runner, tmp_path):
+    output = await runner.run_examples("secure-app-py/docs/http.md", "Store and read a secret")
+    assert output.split()[:2] == ["hunter2", "app/db-password"]
+    assert output.split()[-1] == "ana"
+    assert (tmp_path / "copy.key").read_bytes() == (tmp_path / "server.key").read_bytes()
+    output = await runner.run_examples(
+        "secure-app-py/docs/http.md", "Delete a secret, or get an earlier version"
+    )
+    assert output.split()[-1] == "hunter2"
+    await runner.run_examples("secure-app-py/docs/http.md", "Import or export a `.env` file")
+    output = await runner.run_examples("secure-app-py/docs/http.md", "Pass secrets to a program")
+    assert output.split() == ["k-123", "ana", "rahasia"]
+
+
+async def test_token_examples(runner):
+    output = await runner.run_examples(
+        "secure-app-py/docs/tokens.md", "Give an application a token for its own secrets"
+    )
+    assert output.split()[-1] == "hunter2"
+    for key, verbs in (("shop/db-password", "read list\n"), ("billing/db-password", "none\n")):
+        command = f"secure-store token capabilities {key} --token_file shop.token || true"
+        assert await runner.run(command) == verbs
+
+    output = await runner.run_examples("secure-app-py/docs/tokens.md", "Log in with an AppRole")
+    assert "read list" in output
+    await runner.run_examples("secure-app-py/docs/tokens.md", "Issue renewable and child tokens")
+    tokens = await runner.run("secure-store token list")
+    assert ("one-job" in tokens, "approle-web" in tokens) == (True, False)
+
+
+async def test_blocking_client_example(runner):
+    program = python_program("secure-app-py/docs/python.md", "Python client")
+    assert await runner.run(f"python -c {shlex.quote(program)}") == "hunter2\n"
+
+
+@pytest.fixture
+async def jwt_runner(runner):
+    """Return a session that has stored a secret, and has run the JWT page's first section."""
+    output = await runner.run_examples("secure-app-py/docs/jwt.md", "Try it with your own key")
+    assert output.endswith("read list\n")
+    await runner.run("""secure-store set app/db --json '{"password": "hunter2"}'""")
+    await runner.run("export VAULT_ADDR=$STORE VAULT_CACERT=server.crt")
+    await runner.run("export VAULT_TOKEN=$SECURE_STORE_TOKEN SECURE_STORE_TOKEN=")
+    return runner
+
+
 def jwt_page_yaml(heading):
-    blocks = [
-        block for block in code_blocks("secure-app-py/docs/jwt.md") if block.heading == heading
-    ]
+    blocks = code_blocks("secure-app-py/docs/jwt.md", heading)
     return yaml.safe_load(next(block.text for block in blocks if block.language == "yaml"))
 
 
@@ -219,7 +241,7 @@ async def test_renewing_all_certificates(setup):
 async def test_retiring_the_first_admin_token(setup):
     bootstrap, *adopt = (
         command
-        for command, _ in shell_commands("secure-app-py/docs/tokens.md", "Retiring a static token")
+        for command, _ in shell_commands("secure-app-py/docs/tokens.md", "Retire a static token")
     )
     setup.run("a", "secure-store token create --role user --out ci.token")
     setup.run("a", "secure-store approle put web --role user")
