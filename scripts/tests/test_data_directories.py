@@ -68,13 +68,22 @@ async def test_manual(tmp_path):
         assert not expected or matches_example(output, expected), output
 
     (check_stop,) = shell_commands("docs/restarting.md")
-    doctor_examples = shell_commands("docs/data-directories.md")
+    doctor_examples = [
+        *shell_commands("docs/data-directories.md", "Inspect a stopped node"),
+        *shell_commands("docs/data-directories.md", "Accept a loss"),
+    ]
+    (prepare,) = shell_commands("docs/data-directories.md", "Replace a disk without systemd")
     async with service_cluster("lock", ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
         await wait_safe_to_stop("lock", cluster, 1)
         await run_example(*check_stop)
         await cluster.nodes[1].terminate()
         for example in doctor_examples:
             await run_example(*example)
+        shutil.rmtree(cluster.views[1].data_dir)
+        await run_example(*prepare)
+        cluster.nodes[1].argv.append("--require_prepared_dir")
+        cluster.nodes[1].start()
+        await cluster.ready(1)
 
 
 @pytest.mark.parametrize("service", SERVICES)

@@ -27,7 +27,13 @@ def add_to(group: commands.Program) -> None:
     ) -> None:
         """Inspect the data directory of a stopped node. Exit with 0 if it is intact.
 
-        Without --prepare or --accept_data_loss, the command changes nothing.
+        Without --prepare or --accept_data_loss, the command changes nothing. Pass --store if the
+        SQLite file has moved or the directory is lost. A single node has no cluster ID.
+
+        --accept_data_loss keeps every row and log record that matches its checksum. If the log is
+        damaged or the database is an older copy, keys can have older values. Among several salvaged
+        nodes, the one that has lost the least keeps their shared keys. An empty file named
+        accept-data-loss in the directory has the same effect at the node's next start.
         """
         # The other subcommands should not wait for the storage modules to load.
         from mesi_cache.storage.integrity.examination import examine, salvage_directory

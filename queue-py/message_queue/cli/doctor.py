@@ -13,7 +13,20 @@ from message_queue.vendor.nodekit.cli.commands import data_dir_option, doctor_op
 @data_dir_option(main)
 @doctor_options
 def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
-    """Inspect a stopped node's data directory, and name the next step."""
+    """Inspect a stopped node's data directory, and name the next step.
+
+    --accept_data_loss keeps every readable message, and the replicas then merge their records. Lost
+    acks make their messages return, and lost settings revert. A missing segment that returns
+    afterward, or after a repair, is moved to log/quarantine/.
+
+    Copy the directories of all replicas first. If the damage has destroyed every trace of a message
+    on the up-to-date replicas, a replica that was down during the last election drops its intact
+    copy, because it cannot distinguish that from a failed produce.
+
+    If a single node loses its whole log during a join, it waits for the new node even after a
+    salvage, because that node may have the messages. If both are lost, delete the directory to get
+    a new cluster.
+    """
     # The other subcommands start faster without the node's modules.
     from message_queue.node.lifecycle.doctor import run
 

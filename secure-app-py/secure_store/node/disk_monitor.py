@@ -7,6 +7,8 @@ of a running node, and the release of unused space.
 The monitor times the commits that happen anyway. A node whose own syncs are slow waits longer
 before it treats its peer as failed. With a witness, a requested promotion also waits longer for a
 slow replica.
+
+The background scan reads about 1,000 rows per second, and pauses for 60 s between passes.
 """
 
 from __future__ import annotations

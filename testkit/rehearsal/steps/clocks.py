@@ -1,4 +1,4 @@
-"""Wrong wall clocks, and the procedure in docs/clocks.md."""
+"""Wrong wall clocks, and the procedure in docs/data-directories.md."""
 
 from __future__ import annotations
 

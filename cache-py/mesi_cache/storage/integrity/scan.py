@@ -2,7 +2,9 @@
 
 The scan finds damage while the other copy of each key is still intact. It reads every row of the
 database, and both copies of the small files. The log needs no scan, because a checkpoint saves its
-entries from memory within a second.
+entries from memory within a second. A damaged JSON file is repaired from its mirror.
+
+The scan reads up to 250 rows per second, and pauses for 30 s after each pass.
 """
 
 from __future__ import annotations

@@ -29,7 +29,12 @@ _NOTHING_LEFT = (
 @commands.data_dir_option(main)
 @commands.doctor_options
 def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
-    """Inspect the data directory of a stopped node. Exit with 0 if its data is intact."""
+    """Inspect the data directory of a stopped node. Exit with 0 if its data is intact.
+
+    --accept_data_loss needs the snapshot and the membership. It keeps the log up to the first
+    damaged entry, and the longest log among all members wins. A single node also keeps the later
+    entries, whose holds may get other tokens. The cluster then raises the fencing tokens.
+    """
     from lock_manager.storage import StoreError
     from lock_manager.storage.identity import SERVICE
     from lock_manager.vendor.nodekit.lifecycle.doctor import run_doctor

@@ -1,7 +1,8 @@
 """The background scan, which finds damage in messages that no consumer is reading.
 
 Without it, a damaged copy would stay unnoticed until the other copies are needed. The scan compares
-each segment with the running CRC that the log keeps in memory, so it decodes nothing.
+each segment with the running CRC that the log keeps in memory, so it decodes nothing. It reads
+4 MiB/s, with a pause of five minutes between passes.
 
 Unlike recovery, a running node still has its state in memory, so it withdraws only the puts that it
 cannot read.

@@ -493,7 +493,12 @@ def doctor_command(
     uses. The exit code is 1 if there is any problem.
 
     The directory's cluster, member, position and next step are printed to standard error. For
-    --prepare, the witness's ID is `.witness`.
+    --prepare, the witness's ID is `.witness`. The checks also work while the node is running.
+
+    Use --accept_data_loss on one node only, the one with the most data. It keeps the readable keys
+    and policies, and drops all tokens and secret IDs. The node becomes the primary, and its peer
+    quarantines its own data. The command works on an encrypted copy in the temporary directory,
+    which needs the space for two copies.
     """
     audit_files = [expand_path(path) for path in audit_file]
     directory = DirectoryDoctor(node, audit_files)
