@@ -59,7 +59,11 @@ class Operator(ExitStack):
 
 @pytest.mark.parametrize("package", ["lock_manager", "message_queue", "mesi_cache"])
 async def test_manual(package, tmp_path, import_path):
-    *serve, list_members, prepare, join, add, remove, remove_lost = shell_lines("docs/members.md")
+    serve = shell_lines("docs/members.md", "Start a cluster")
+    (list_members,) = shell_lines("docs/members.md", "List the members")
+    prepare, join, add = shell_lines("docs/members.md", "Add a node")
+    (remove,) = shell_lines("docs/members.md", "Remove a node")
+    (remove_lost,) = shell_lines("docs/members.md", "Remove a failed node")
     both_urls = "--url=127.0.0.1:8000,127.0.0.1:8001"
 
     async def has_members(**connected):

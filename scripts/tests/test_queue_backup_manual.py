@@ -27,7 +27,7 @@ async def test_backup_and_restore(tmp_path):
         await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")
         assert "Restored" in await runner.run(load)
         await runner.poll("curl 127.0.0.1:8000/queues/saved/peek", '"body":"a"')
-        await runner.run_examples("queue-py/docs/backup.md", "Compress or encrypt a backup")
+        await runner.run_examples("docs/backups.md", "Compress or encrypt a backup")
         await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")
         restore = "gzip -dc queues.jsonl.gz | message-queue restore - --url 127.0.0.1:8000"
         assert "Restored 1 message" in await runner.run(restore)

@@ -147,7 +147,7 @@ class _QueueCluster(RoutineCluster):
 
 
 class _StoreCluster(RoutineCluster):
-    """A pair with a witness. See "Replace a node" in the store's operating.md."""
+    """A pair with a witness. See "Replace a store node" in docs/members.md."""
 
     _configured_primary = 0  # The node that starts with `--replica`.
 

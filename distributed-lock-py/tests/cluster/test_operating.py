@@ -28,11 +28,18 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 SERVICE_DIR = Path(__file__).resolve().parents[2]
 FIXTURE = SERVICE_DIR / "tests" / "fixtures" / "first-format.zip"
-PAGES = (
-    SERVICE_DIR / "docs" / "operating.md",
-    SERVICE_DIR.parent / "docs" / "backups.md",
-    SERVICE_DIR.parent / "docs" / "lost-majority.md",
-)
+# The sections that this test runs. The tests in `scripts` and `deploy` run the pages' other blocks.
+SECTIONS_BY_PAGE = {
+    "backups.md": ("Back up", "Restore"),
+    "data-directories.md": ("Recover a lock manager", "Raise the fencing tokens"),
+    "members.md": (
+        "List the members",
+        "Choose the lock manager's leader",
+        "Move a node with two ports",
+        "Add a node before it runs",
+        "Reuse the ID of a failed node",
+    ),
+}
 # The manuals' addresses. Real test ports have five digits.
 _ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")
 
@@ -41,8 +48,8 @@ def parse_commands(page: Path) -> Iterator[tuple[str, str, str]]:
     """Yield `(heading, command, expected output)` for each command on a page."""
     heading, lines = "", [*page.read_text(encoding="utf-8").splitlines(), ""]
     for line, next_line in pairwise(lines):
-        if line.startswith("## "):
-            heading = line[3:]
+        if line.startswith(("## ", "### ")):
+            heading = line.lstrip("# ")
         elif line.startswith(("lock-manager ", "python main.py ")):
             yield heading, line, next_line[4:] if next_line.startswith("#   ") else ""
 
@@ -140,9 +147,10 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     node1_url = "http://127.0.0.1:8000"
     start_commands = {f"node{i}": line for i, (_, line, _) in enumerate(readme_start_commands(), 1)}
     manual: dict[str, list[tuple[str, str]]] = {}
-    for page in PAGES:
-        for heading, command, expected in parse_commands(page):
-            manual.setdefault(heading, []).append((command, expected))
+    for page, sections in SECTIONS_BY_PAGE.items():
+        for heading, command, expected in parse_commands(SERVICE_DIR.parent / "docs" / page):
+            if heading in sections:
+                manual.setdefault(heading, []).append((command, expected))
 
     async def members() -> dict[str, dict[str, Any]]:
         """Return the members from the leader's status, by name."""
@@ -178,7 +186,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     assert original_tokens["leased-after"] == [22]
 
     assert await cluster.nodes["node2"].terminate() == 0
-    for command, expected in manual.pop("One port or two"):
+    for command, expected in manual.pop("Move a node with two ports"):
         start_commands["node2"] = command
         await cluster.run(command, expected)
     await until(lambda: is_caught_up_voter("node2", "127.0.0.1:8011"))
@@ -191,17 +199,17 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
         await cluster.run(command, expected)
     await until(lambda: is_caught_up_voter("node3"))
 
-    for command, expected in manual.pop("Members"):
-        if " remove " in command:
-            await until(lambda: is_caught_up_voter("node4"))
+    for command, expected in manual.pop("Add a node before it runs"):
         await cluster.run(command, expected)
+    await until(lambda: is_caught_up_voter("node4"))
+    await cluster.run("lock-manager members remove node4", "removed node4")
     assert await cluster.nodes["node4"].wait() == 0
     assert await tokens() == original_tokens
 
     take_backup, restore_backup = manual.pop("Back up") + manual.pop("Restore")
     for command, expected in (
-        *manual.pop("Health"),
-        *manual.pop("Transfer leadership"),
+        *manual.pop("List the members"),
+        *manual.pop("Choose the lock manager's leader"),
         take_backup,
     ):
         await cluster.run(command, expected)
@@ -216,7 +224,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
             f"{url}/acquire", '{"lock_name":"exclusive","client_id":"x"}'
         )
         assert rejected["error"] == "No leader"
-    for command, expected in manual.pop("Lock manager"):  # In lost-majority.md.
+    for command, expected in manual.pop("Recover a lock manager"):
         await cluster.run(command, expected)
     assert await tokens() == original_tokens
     await cluster.run(*replace_commands[1])
@@ -226,7 +234,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: DocsCluster
     for _, command, _ in readme_start_commands():
         cluster.start(command)
     await cluster.run(*restore_backup)
-    for command, expected in manual.pop("Fencing tokens after a disaster"):
+    for command, expected in manual.pop("Raise the fencing tokens"):
         await cluster.run(command, expected)
     assert await tokens() == original_tokens
     assert not manual, "these sections of the manual were not run"

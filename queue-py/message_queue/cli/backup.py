@@ -89,7 +89,20 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
 
     Clients can keep working. FILE contains every message that stays unacknowledged while the
     command runs, and it appears only when it is complete. If FILE is -, the backup is written to
-    standard output.
+    standard output. If that backup fails midway, the command exits with 1, and `restore` rejects
+    the incomplete output.
+
+    A message that is produced or acknowledged meanwhile may or may not be included. One that moves
+    to another queue meanwhile may be included in both places. A topic's copy is included once and
+    in order, even if it reaches its queue meanwhile. The backup continues if an owner changes.
+
+    Do not redrive during a backup. The command reads the queues in several passes, and can miss a
+    message that repeatedly moves just before it would be read. Dead-lettering and redriving each
+    count as one move. For a message that was in a queue when the backup started, this takes four
+    moves. For a pending copy that reaches its queue near the end, two moves can suffice.
+
+    Pending copies are written last. If they exceed 32 MiB, the command holds them in a private
+    temporary file in TMPDIR until then.
     """
     from message_queue.cli.backup_file import BackupWriter
     from message_queue.cli.backup_pages import PageMerger
@@ -148,7 +161,11 @@ def restore(
     """Load the backup in FILE into a running cluster of any size.
 
     The whole file is checked first. Its settings and subscriptions replace existing ones with the
-    same names. The messages get new IDs. If FILE is -, the backup is read from standard input.
+    same names. The messages get new IDs. A queue accepts them even beyond its max_length, and the
+    cluster can have any replication factor.
+
+    If FILE is -, the backup is read from standard input into a private temporary file in TMPDIR, so
+    that it can be checked first. The number for --resume is valid only for the same backup.
     """
     from message_queue.cli.backup_file import InvalidBackupError
     from message_queue.core.backup_records import MessageRecord

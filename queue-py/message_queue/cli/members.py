@@ -86,5 +86,9 @@ def _add_ring_change_command(name: str, help: str) -> None:
         terminal.print_table(("position", "addr", "owned"), ring["nodes"], always_json=as_json)
 
 
-_add_ring_change_command("join", "Add the node at ADDR to the ring.")
+_add_ring_change_command(
+    "join",
+    "Add the node at ADDR to the ring. Unlike `members add`, this adds the address even if no node "
+    "is running there.",
+)
 _add_ring_change_command("leave", "Remove the node at ADDR from the ring.")

@@ -73,7 +73,8 @@ def restore(connection: Connection, file: str, min_fencing_token: int | None) ->
 
     Stop the old cluster permanently first. Holders keep their locks and fencing tokens, and their
     leases start again. New tokens are higher than all that the old cluster issued, even after the
-    backup was taken.
+    backup was taken. Each minimum hold time starts again with what remained of it. Waiters and the
+    responses to earlier request IDs are not restored.
 
     If the restore is interrupted, the cluster rejects clients until this command is run again.
     """
@@ -107,6 +108,15 @@ def raise_tokens(connection: Connection, min_fencing_token: int | None) -> None:
 
     Run this if the cluster has started from copies of its disks, or from empty disks without a
     backup. Current holders keep their locks and tokens. `restore` and `recover` include this step.
+
+    The tokens continue at the current Unix time in microseconds, a number of 16 digits. The first
+    time that they are raised, any roughly correct clock is safe. After that, the leader's clock
+    must not be behind the clock that was used last time by more than the time that has passed.
+
+    The request is rejected with "Clock is behind" if the clock contradicts the backup or the last
+    known token. Correct the clock, or pass --min_fencing_token with a number above every token that
+    was ever issued. If that number is ahead of the clock, you must pass a higher one after each
+    later disaster.
     """
     body = {"min_fencing_token": min_fencing_token}
     result = connection.request("POST", "/admin/raise_tokens", body=body)

@@ -13,7 +13,11 @@ from lock_manager.vendor.nodekit.cli import commands, terminal
 @connection_options
 @click.argument("target", metavar="[ID]", required=False, callback=check_utf8)
 def transfer(connection: Connection, target: str | None) -> None:
-    """Make the node ID the cluster's leader. The default is the most up-to-date follower."""
+    """Make the node ID the cluster's leader. The default is the most up-to-date follower.
+
+    On slow disks, a transfer takes several seconds. A leader that is stopping transfers leadership
+    by itself, but waits for only 1.5 s. The other nodes then hold an ordinary election.
+    """
     leader_id = target
     members = commands.run_or_exit(LockMembers(*connection).fetch()).members
     if not any(each.id == target and each.details["role"] == "leader" for each in members):
