@@ -1,4 +1,4 @@
-"""The rotations in the secure store's keys.md and tokens.md."""
+"""The rotations in the secure store's operating.md and tokens.md."""
 
 from __future__ import annotations
 
