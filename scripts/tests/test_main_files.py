@@ -87,7 +87,7 @@ def test_pip_reports_old_python_as_the_manual_quotes(directory: str, minor: int)
     pip += ["-r", ROOT / directory / "requirements.txt"]
     message = subprocess.run(pip, capture_output=True, text=True).stderr.splitlines()[-1]
     assert "python.3.11.or.newer.is.needed" in message
-    assert message.removeprefix("ERROR: ") in (ROOT / "docs/troubleshooting.md").read_text("utf-8")
+    assert message.removeprefix("ERROR: ") in (ROOT / "deploy/runbook.md").read_text("utf-8")
 
 
 def _failure_message(*command: str | Path) -> str:
