@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from nodekit.deployment.plan import DEFAULT_PORT
+from scripts.tests.manual_pages import shell_lines
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import HttpClient, Reply, until, unverified_tls_context
 from testkit.fixtures.clusters import LiveCluster
@@ -82,13 +83,30 @@ def test_every_alert_has_a_severity_a_runbook_section_and_a_test() -> None:
     )
     sections = {
         "deploy/runbook.md#" + text.splitlines()[0].lower().replace(" ", "-"): text
-        for text in runbook.split("\n## ")
+        for text in re.split(r"\n###? ", runbook)
     }
     for group in yaml.safe_load(rules)["groups"]:
         for rule in group["rules"]:
             assert rule["labels"]["severity"] in ("critical", "warning", "info")
             assert f"`{rule['alert']}`" in sections[rule["annotations"]["runbook_url"]]
             assert f'alertname="{rule["alert"]}"' in tests
+
+
+@pytest.mark.cluster
+def test_health_commands_of_the_manual(tmp_path: Path) -> None:
+    (status,) = shell_lines("deploy/runbook.md", "Runbook")
+    (members,) = shell_lines("deploy/monitoring.md", "Health of the lock manager")
+    with closing(LiveCluster(LAYOUTS["lock"], tmp_path)) as cluster:
+        cluster.begin()
+
+        def run(line: str) -> str:
+            program, *arguments = line.split()
+            command = [sys.executable, "-m", program.replace("-", "_"), *arguments]
+            command += ["--url", cluster.url]
+            return subprocess.check_output(command, cwd=ROOT / "distributed-lock-py/src", text=True)
+
+        assert "true" in run(status)
+        assert "leader" in run(members)
 
 
 @needs_promtool
