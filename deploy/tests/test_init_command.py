@@ -81,7 +81,14 @@ async def test_cluster_is_secure_and_its_secret_can_be_replaced(service, tmp_pat
             async with HttpClient.from_url(urls[0], tls=tls, headers=headers) as client:
                 assert (await client.get("/status")).status == status
 
-        (create, _), (rename, _) = shell_commands("deploy/tokens.md", "Replace the cluster secret")
+        ((renew, _),) = shell_commands("deploy/machines.md", "Renew a certificate")
+        host = reservations[0].address.partition(":")[0]
+        run_shell(renew.replace("setup/", "").replace("DNS:host1", f"IP:{host}"), root)
+        await nodes[0].wait_log("reloaded the TLS certificates")
+
+        (create, _), (rename, _) = shell_commands(
+            "deploy/machines.md", "Replace the cluster secret"
+        )
         copy = "; for node in node?; do cp -p cluster.secret.next $node; done"
         run_shell(create + copy, root)
         for node in nodes:

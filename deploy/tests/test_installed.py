@@ -218,7 +218,8 @@ def _main_path(name: str) -> str:
 async def test_commands_trust_ca_from_tls_manual(
     installation: Installation, tmp_path: Path
 ) -> None:
-    script = "\n".join(command for command, _ in shell_commands("deploy/tls.md"))
+    commands = shell_commands("deploy/machines.md", "Turn on TLS")
+    script = "\n".join(command for command, _ in commands)
     installation.run("bash", "-ec", script, cwd=tmp_path)
     ca = tmp_path / "ca.crt"
     strict_context = ssl.create_default_context(cafile=ca)

@@ -1,4 +1,11 @@
-"""The commands of deploy/machines.md under the real systemd. That page shows how to run this."""
+"""Run the commands of deploy/machines.md under the real systemd.
+
+On Debian, install `systemd-container`, `debootstrap` and `nftables`. Then run these commands as
+root. The first is needed only once.
+
+    deploy/tests/create_machine_root.sh .run/machine
+    MACHINE_ROOT=.run/machine ./scripts/test.sh --full deploy/tests/test_machines.py
+"""
 
 import os
 import re
@@ -130,7 +137,7 @@ def test_disk_is_replaced(site):
     data = f"/var/lib/{site.command}/{site.ids[0]}"
     site.machines[0].run(f"systemctl stop {site.units[0]}; rm -r {data}; mkdir {data}")
     site.machines[0].run(f"mkdir -m 700 {data}/lost+found")
-    site.follow(shell_commands("deploy/machines.md", "Replace a disk"))
+    site.follow(shell_commands("docs/data-directories.md", "Replace a disk under systemd"))
 
 
 def test_store_can_replace_its_master_key_but_no_other_file(site):

@@ -39,9 +39,9 @@ TLS_FLAGS = ("--tls_cert=node.crt", "--tls-key", "node.key", "--tls_ca=ca.crt")
 
 
 def run_shell(service: str, commands: list[tuple[str, str]], directory: Path) -> None:
-    """Run commands from a manual, with the service's command in place of `lock-manager`."""
+    """Run commands from a manual, with the service's command in place of `message-queue`."""
     program = shlex.join([sys.executable, "-m", LAYOUTS[service].package])
-    script = "\n".join(command.replace("lock-manager", program) for command, _ in commands)
+    script = "\n".join(command.replace("message-queue", program) for command, _ in commands)
     environment = {**os.environ, **import_path(service)}
     subprocess.run(["bash", "-ec", script], cwd=directory, env=environment, check=True)
 
@@ -76,13 +76,17 @@ async def test_node_follows_the_manuals_without_a_restart(service: str, tmp_path
     async def has_reloaded() -> bool:
         return await status_for("shop") == 401
 
-    run_shell(service, shell_commands("deploy/tls.md"), tmp_path)
-    run_shell(service, shell_commands("deploy/tokens.md", "Require tokens"), tmp_path)
-    flags = ("--tokens_file=tokens.json", *TLS_FLAGS)
+    run_shell(service, shell_commands("deploy/machines.md", "Turn on TLS"), tmp_path)
+    (tmp_path / "setup/node1").mkdir(parents=True)
+    run_shell(service, shell_commands("deploy/machines.md", "Create a token"), tmp_path)
+    flags = ("--tokens_file=setup/node1/tokens.json", *TLS_FLAGS)
     async with single_node(service, tmp_path, *flags, scheme="https") as cluster:
         assert await status_for("shop") == 200
-        run_shell(service, shell_commands("deploy/tls.md"), tmp_path)  # A new CA and certificate.
-        run_shell(service, shell_commands("deploy/tokens.md", "Add or revoke a token"), tmp_path)
+        # A second run creates a new CA and certificate.
+        run_shell(service, shell_commands("deploy/machines.md", "Turn on TLS"), tmp_path)
+        run_shell(
+            service, shell_commands("deploy/machines.md", "Revoke or replace a token"), tmp_path
+        )
         os.kill(cluster.nodes[0].pid, signal.SIGHUP)
         await until(has_reloaded)
         assert await status_for("admin") == 200
@@ -108,7 +112,7 @@ async def test_exposed_node_without_tokens_starts_with_a_warning(service, tmp_pa
 
 
 async def test_dev_accepts_relative_paths_and_tls(service: str, tmp_path: Path) -> None:
-    run_shell(service, shell_commands("deploy/tls.md"), tmp_path)
+    run_shell(service, shell_commands("deploy/machines.md", "Turn on TLS"), tmp_path)
     (tmp_path / "tokens.json").write_text("[]")
     package = LAYOUTS[service].package
     argv = [sys.executable, "-m", package, "dev", "--nodes=2", f"--port={free_port()}"]

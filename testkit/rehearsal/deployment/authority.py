@@ -1,4 +1,4 @@
-"""The `openssl` commands of deploy/tls.md, for a new authority or for the one from `init`."""
+"""The `openssl` commands of deploy/machines.md, for a new authority or the one from `init`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rotations in deploy/tls.md and deploy/tokens.md, and those of the application's own keys."""
+"""The rotations in deploy/machines.md, and those of the application's own keys."""
 
 from __future__ import annotations
 
