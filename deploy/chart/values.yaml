@@ -71,7 +71,7 @@ queue:
   replicas: 3
   shrinkTo: 0
   storage: 8Gi
-  # The memory limit must be at least 1Gi, and determines --memory_bytes.
+  # The memory limit must be at least 1Gi. An eighth of it becomes --memory_bytes.
   resources:
     requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 1Gi}
@@ -85,8 +85,8 @@ cache:
   replicas: 3
   shrinkTo: 0
   storage: 2Gi
-  # The memory limit must be at least 512Mi. With `storage`, it determines --capacity_bytes and
-  # --store_bytes.
+  # The memory limit must be at least 512Mi. An eighth of it becomes --capacity_bytes. A tenth of
+  # it or an eighth of `storage`, whichever is less, becomes --store_bytes.
   resources:
     requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 2Gi}

@@ -1,4 +1,12 @@
-"""Run the commands of containers.md with a real container engine. Requires CONTAINER_TESTS=1."""
+"""Run the commands of containers.md and the services' Compose files with a real container engine.
+
+    CONTAINER_TESTS=1 ./scripts/test.sh deploy/tests/test_containers.py
+
+The tests use `docker`, or else `podman` and `docker-compose`. `CONTAINER_TESTS=podman` selects
+Podman if both are installed. They take several minutes, need the ports that the page publishes, and
+replace the images of the same names. They start Prometheus and Grafana only if those images have
+already been pulled.
+"""
 
 import json
 import os
