@@ -1,7 +1,22 @@
 """Compare the services with their peers, and print the results as a Markdown table.
 
 Each cell shows the service's figure and then the baseline's. CPU times are per operation.
-docs/speed.md describes the method.
+After a warm-up, the two sides take alternating turns. With several runs, the range of a ratio is
+that of the single runs' ratios. Tasks run on asyncio's default event loop, and the services'
+threads and processes use the blocking clients. docs/speed.md lists the peers and their guarantees.
+
+With --sustained, a new client replaces the previous one every 2 s, and no node restarts. Every
+10 s, a row shows the latencies and each node's memory, descriptors and disk use, without the audit
+log.
+
+Two kinds of workload make calls wait, and add a column with the number of failed calls. Their rate
+counts only successful calls, whereas their p99 includes the failed ones.
+
+* burst: 1,000 tasks start together on a new client, and each makes three calls. A turn is one such
+  burst, regardless of --seconds.
+* full-queue: Eight clients with `timeout=10` each produce in a loop. The queue has a `max_length`
+  of 100, and its one consumer takes 20 ms for a message. A call can time out only in a turn of more
+  than 10 s.
 """
 
 from __future__ import annotations
