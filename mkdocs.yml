@@ -66,15 +66,89 @@ plugins:
 nav:
   - Getting started:
       - README.md
-      - Running the clusters: docs/running.md
-      - Platforms: docs/platforms.md
-      - Windows: docs/windows.md
+      - Contents: docs/README.md
+      - Run on one machine: docs/running.md
       - Lock manager: distributed-lock-py/README.md
       - Queue: queue-py/README.md
       - Cache: cache-py/README.md
       - Secure store: secure-app-py/README.md
+      - Bahasa Indonesia: README.id.md
+  - Using:
+      - All services:
+          - Python clients: docs/clients.md
+          - Commands and HTTP: docs/http.md
+          - Recipes: recipes/README.md
+      - Lock manager:
+          - Python: distributed-lock-py/docs/python.md
+          - HTTP and command: distributed-lock-py/docs/http.md
+          - Guarantees: distributed-lock-py/docs/guarantees.md
+      - Queue:
+          - Python: queue-py/docs/python.md
+          - HTTP and commands: queue-py/docs/http.md
+          - Coming from SQS: queue-py/docs/coming-from-sqs.md
+          - Guarantees: queue-py/docs/guarantees.md
+      - Cache:
+          - Python: cache-py/docs/python.md
+          - HTTP, commands and storage: cache-py/docs/http.md
+          - Django and Flask: cache-py/docs/web-frameworks.md
+          - Guarantees: cache-py/docs/guarantees.md
+      - Secure store:
+          - Python: secure-app-py/docs/python.md
+          - Commands and HTTP: secure-app-py/docs/http.md
+          - Tokens and policies: secure-app-py/docs/tokens.md
+          - CI jobs and pods: secure-app-py/docs/jwt.md
+          - Coming from Vault: secure-app-py/docs/coming-from-vault.md
+          - Guarantees: secure-app-py/docs/guarantees.md
+  - Operating:
+      - Deploy:
+          - Machines, TLS and tokens: deploy/machines.md
+          - Containers: deploy/containers.md
+          - Kubernetes: deploy/kubernetes.md
+          - Proxies: deploy/proxies.md
+          - Sizing: docs/sizing.md
+      - Monitor:
+          - Health, metrics and logs: deploy/monitoring.md
+          - Errors and alerts: deploy/runbook.md
+      - Maintain:
+          - Restart and upgrade: docs/upgrading.md
+          - Back up and restore: docs/backups.md
+          - Add, remove or replace a node: docs/members.md
+          - The store's failover, keys and audit log: secure-app-py/docs/operating.md
+      - Recover:
+          - Lost disks, damage and clocks: docs/data-directories.md
+          - Slow or full disk: docs/disks.md
+          - Fault model: docs/fault-model.md
+  - Reference:
+      - Limits: docs/limits.md
+      - Lock manager:
+          - Python API: reference/lock/python.md
+          - HTTP API: reference/lock/http.md
+          - Flags and subcommands: reference/lock/command.md
+          - Metrics: reference/lock/metrics.md
+      - Queue:
+          - Python API: reference/queue/python.md
+          - HTTP API: reference/queue/http.md
+          - Flags and subcommands: reference/queue/command.md
+          - Metrics: reference/queue/metrics.md
+      - Cache:
+          - Python API: reference/cache/python.md
+          - HTTP API: reference/cache/http.md
+          - Flags and subcommands: reference/cache/command.md
+          - Metrics: reference/cache/metrics.md
+      - Secure store:
+          - Python API: reference/secure/python.md
+          - HTTP API: reference/secure/http.md
+          - Flags and subcommands: reference/secure/command.md
+          - Metrics: reference/secure/metrics.md
+      - pytest fixtures: reference/fixtures.md
+      - Glossary: docs/glossary.md
+      - Changelog: CHANGELOG.md
+      - Security policy: SECURITY.md
+  - Course:
       - The tour: LEARN.md
+      - Tur (Bahasa Indonesia): LEARN.id.md
       - Classroom tools: docs/classroom.md
+      - Stories: stories/index.md
       - Labs:
           - docs/labs.md
           - "Lab 1: Election": testkit/labs/handouts/election.md
@@ -83,126 +157,21 @@ nav:
           - "Lab 4: Ring and quorums": testkit/labs/handouts/ring.md
           - "Lab 5: MESI": testkit/labs/handouts/mesi.md
           - "Lab 6: Access": testkit/labs/handouts/access.md
-      - Stories: stories/index.md
-      - Bahasa Indonesia:
-          - Ikhtisar: README.id.md
-          - Tur: LEARN.id.md
-  - Contents: docs/README.md
-  - Using:
-      - All services:
-          - Python clients: docs/clients.md
-          - Client failover: docs/client-failover.md
-          - Tasks, threads and forks: docs/client-concurrency.md
-          - Commands: docs/commands.md
-          - HTTP conventions: docs/http.md
-          - Recipes: recipes/README.md
-          - Testing your program: testkit/README.md
-      - Lock manager:
-          - Python: distributed-lock-py/docs/python.md
-          - Owners and handovers: distributed-lock-py/docs/owners.md
-          - Command: distributed-lock-py/docs/command.md
-          - HTTP: distributed-lock-py/docs/http.md
-      - Queue:
-          - Python: queue-py/docs/python.md
-          - HTTP: queue-py/docs/http.md
-          - Managing queues: queue-py/docs/queues.md
-          - Topics: queue-py/docs/topics.md
-          - Coming from SQS: queue-py/docs/coming-from-sqs.md
-      - Cache:
-          - Python: cache-py/docs/python.md
-          - Near cache: cache-py/docs/near-cache.md
-          - Django and Flask: cache-py/docs/web-frameworks.md
-          - HTTP: cache-py/docs/http.md
-      - Secure store:
-          - Python: secure-app-py/docs/python.md
-          - Command: secure-app-py/docs/command.md
-          - Tokens and login: secure-app-py/docs/tokens.md
-          - CI jobs and pods: secure-app-py/docs/jwt.md
-          - Policies: secure-app-py/docs/policies.md
-          - HTTP: secure-app-py/docs/http.md
-          - Coming from Vault: secure-app-py/docs/coming-from-vault.md
-  - Operating:
-      - Set up:
-          - Three machines: deploy/machines.md
-          - Containers: deploy/containers.md
-          - Kubernetes: deploy/kubernetes.md
-          - TLS: deploy/tls.md
-          - Tokens: deploy/tokens.md
-          - Proxies: deploy/proxies.md
-      - Monitor:
-          - Health, metrics and logs: deploy/monitoring.md
-          - Dashboards: docs/dashboards.md
-      - Maintain:
-          - Restart: docs/restarting.md
-          - Upgrade: docs/upgrading.md
-          - Back up and restore: docs/backups.md
-          - Add, remove or replace a node: docs/members.md
-          - Addresses: docs/addresses.md
-      - Diagnose:
-          - Runbook: deploy/runbook.md
-          - Troubleshooting: docs/troubleshooting.md
-      - Recover:
-          - Slow or full disk: docs/disks.md
-          - Data directories: docs/data-directories.md
-          - Lost majority: docs/lost-majority.md
-          - Clocks: docs/clocks.md
-      - Lock manager: distributed-lock-py/docs/operating.md
-      - Queue:
-          - Differences: queue-py/docs/operating.md
-          - Backups: queue-py/docs/backup.md
-      - Cache:
-          - Differences: cache-py/docs/operating.md
-          - Backing stores: cache-py/docs/stores.md
-      - Secure store:
-          - Differences: secure-app-py/docs/operating.md
-          - Failover: secure-app-py/docs/failover.md
-          - Keys and certificates: secure-app-py/docs/keys.md
-          - Audit log: secure-app-py/docs/audit.md
-          - Production checklist: secure-app-py/docs/checklist.md
-  - Reference:
-      - Fault model: docs/fault-model.md
-      - Lock manager:
-          - Guarantees: distributed-lock-py/docs/guarantees.md
-          - Python API: reference/lock/python.md
-          - HTTP API: reference/lock/http.md
-          - Flags and subcommands: reference/lock/command.md
-          - Metrics: reference/lock/metrics.md
-      - Queue:
-          - Guarantees: queue-py/docs/guarantees.md
-          - Python API: reference/queue/python.md
-          - HTTP API: reference/queue/http.md
-          - Flags and subcommands: reference/queue/command.md
-          - Metrics: reference/queue/metrics.md
-      - Cache:
-          - Guarantees: cache-py/docs/guarantees.md
-          - Python API: reference/cache/python.md
-          - HTTP API: reference/cache/http.md
-          - Flags and subcommands: reference/cache/command.md
-          - Metrics: reference/cache/metrics.md
-      - Secure store:
-          - Guarantees: secure-app-py/docs/guarantees.md
-          - Python API: reference/secure/python.md
-          - HTTP API: reference/secure/http.md
-          - Flags and subcommands: reference/secure/command.md
-          - Metrics: reference/secure/metrics.md
-          - ASVS checklist: secure-app-py/docs/asvs.md
+  - Evidence:
       - Speed: docs/speed.md
       - Measured outages: docs/outages.md
-      - Sizing: docs/sizing.md
-      - pytest fixtures: reference/fixtures.md
-      - Glossary: docs/glossary.md
-      - Changelog: CHANGELOG.md
-  - Design:
+      - What has been tested: docs/tested.md
+      - ASVS checklist: secure-app-py/docs/asvs.md
+  - Development:
+      - Contributing: CONTRIBUTING.md
       - Architecture: docs/architecture.md
       - Lock manager: distributed-lock-py/DESIGN.md
       - Queue: queue-py/DESIGN.md
       - Cache: cache-py/DESIGN.md
       - Secure store: secure-app-py/DESIGN.md
-      - Testing the cache: cache-py/docs/testing.md
       - Shared code: nodekit/README.md
+      - Test tools: testkit/README.md
       - Rehearsing production: testkit/rehearsal/README.md
-      - Contributing: CONTRIBUTING.md
-      - Security policy: SECURITY.md
 
 # Notes for contributors, which other pages link to.
 not_in_nav: |

@@ -120,7 +120,9 @@ class Config(settings.NodeConfig):
     store_bytes: int | None = setting(
         positive_int,
         "Maximum total size of the keys and values that this node stores, including backups. "
-        "Beyond it, or if the disk is nearly full, the least recently used values are deleted.",
+        "Each key counts with its length, its value's length and 100 bytes of overhead. Beyond the "
+        "limit, or if the disk is nearly full, the least recently used values are deleted. A value "
+        "that is larger than the limit is deleted right after it is written.",
         default=None,
         default_text="no limit",
     )
@@ -134,7 +136,7 @@ class Config(settings.NodeConfig):
     store_moved: bool = setting(
         yes_or_no,
         "Confirm that --store is a new address of the Redis server or HTTP origin that this node "
-        "used before, with the same data.",
+        "used before, with the same data. Later starts do not need this flag.",
         default=False,
     )
     lease_ms: int = setting(

@@ -134,7 +134,8 @@ def test_store_run_passes_secrets_but_not_token(
 def test_examples_in_commands_manual(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    script = "\n".join(command for command, _ in shell_commands("docs/commands.md", "Examples"))
+    commands = shell_commands("docs/http.md", "Try the commands")
+    script = "\n".join(command for command, _ in commands)
     output = installation.run("bash", "-ec", script, env=cluster_env).splitlines()
     redriven = "pictures.dead  0          0      redriven"
     assert {"on one machine only", "cat.png", redriven, "s3cret"} <= set(output)

@@ -67,7 +67,6 @@ async def test_manual(tmp_path):
         assert code == 0, output
         assert not expected or matches_example(output, expected), output
 
-    (check_stop,) = shell_commands("docs/restarting.md")
     doctor_examples = [
         *shell_commands("docs/data-directories.md", "Inspect a stopped node"),
         *shell_commands("docs/data-directories.md", "Accept a loss"),
@@ -75,7 +74,6 @@ async def test_manual(tmp_path):
     (prepare,) = shell_commands("docs/data-directories.md", "Replace a disk without systemd")
     async with service_cluster("lock", ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
         await wait_safe_to_stop("lock", cluster, 1)
-        await run_example(*check_stop)
         await cluster.nodes[1].terminate()
         for example in doctor_examples:
             await run_example(*example)

@@ -27,10 +27,15 @@ LOOKS_LIKE_COMMAND = re.compile(
 )
 # Sections that are tested elsewhere, as (page, heading). An empty heading means the whole page.
 TESTED_ELSEWHERE = {
-    ("distributed-lock-py/docs/operating.md", ""): "the lock manager's test_operating.py",
-    ("docs/lost-majority.md", "Lock manager"): "the lock manager's test_operating.py",
-    ("distributed-lock-py/docs/http.md", "A complete election"): "test_lock_manuals.py",
-    ("distributed-lock-py/docs/owners.md", ""): "the lock manager's test_manual_patterns.py",
+    (
+        "distributed-lock-py/docs/http.md",
+        "A complete election in JavaScript",
+    ): "test_lock_manuals.py",
+    ("distributed-lock-py/docs/python.md", "Hand a lock to other code"): "test_manual_patterns.py",
+    ("docs/data-directories.md", "Recover a lock manager"): "test_operating.py",
+    ("docs/data-directories.md", "Raise the fencing tokens"): "test_operating.py",
+    ("docs/members.md", "Choose the lock manager's leader"): "test_operating.py",
+    ("docs/members.md", "Run a lock manager with two ports"): "test_operating.py",
     ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
     ("distributed-lock-py/README.md", "Run the tests"): "test_plain_pytest.py",
     ("queue-py/README.md", "Run the tests"): "test_plain_pytest.py",

@@ -35,14 +35,25 @@ def test_shop_runs_on_the_started_clusters(tmp_path):
 def test_readme_scripts_and_lock_example(checkout):
     start, demo, test, stop = shell_lines("README.md")
     assert shell_lines("README.id.md") == [start, demo, test, stop]
-    assert shell_lines("docs/running.md", "Run the services on one machine") == [start, demo, test, stop]
+    assert shell_lines("docs/running.md", "Run the services on one machine") == [
+        start,
+        demo,
+        test,
+        stop,
+    ]
     # test_containers.py runs this command.
     (compose,) = shell_lines("deploy/containers.md", "Start all four clusters")
     for page in ("README.md", "README.id.md"):
         assert f"`{compose}`" in (ROOT / page).read_text("utf-8")
     # On a busy machine, the default lease could expire and turn a documented hit into a miss.
     checkout.shell(start, MESI_CACHE_LEASE_MS="6000")
-    code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
+    code = shlex.quote(
+        python_program("distributed-lock-py/docs/python.md", "Python client of the lock manager")
+        + python_program(
+            "distributed-lock-py/docs/python.md", "Use `acquire` or a decorator instead of a block"
+        )
+        + python_program("distributed-lock-py/docs/python.md", "Elect a leader")
+    )
     output = checkout.shell(f"python -c {code}", PYTHONPATH="distributed-lock-py/src")
     assert output.splitlines() == [
         "write with fencing token 1",

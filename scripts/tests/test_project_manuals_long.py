@@ -118,14 +118,15 @@ def test_recipe_and_health_check_with_installed_cluster(checkout):
 
 
 def test_installed_testkit_provides_cluster_fixtures(checkout, tmp_path):
-    install, run = shell_lines("testkit/README.md")
-    (tmp_path / "test_orders.py").write_text(python_program("testkit/README.md"))
+    install, run = shell_lines("docs/clients.md", "Test your program with pytest")
+    program = python_program("docs/clients.md", "Test your program with pytest")
+    (tmp_path / "test_orders.py").write_text(program)
     checkout.shell(install)
     assert "1 passed" in checkout.shell(f"cd {shlex.quote(str(tmp_path))} && {run}")
 
 
 def test_queue_test_commands(checkout):
-    suite, seeds, soak, mutations = shell_lines("queue-py/tests/README.md")
+    suite, seeds, soak, mutations = shell_lines("queue-py/DESIGN.md")
     assert " passed" in checkout.shell(f"{suite} -k test_replicator")
     assert " passed" in checkout.shell(f"{seeds.replace('=500', '=40')} -k faults_lose_no_message")
     assert " passed" in checkout.shell(soak.replace("SOAK=5", "SOAK=0"))

@@ -59,13 +59,13 @@ async def test_queue_readme_clients_and_tokens(tmp_path):
         await runner.run_examples("queue-py/README.md", "First messages")
         logs = "".join(log.read_text() for log in tmp_path.glob("node?.log"))
         for verb in ("stored", "delivered", "acknowledged"):
-            assert f"{verb} {runner.replacements['b-400-1-cdf8']}" in logs
+            assert f"{verb} {runner.replacements['b-1a2b3c4d000400-1-1604']}" in logs
         assert "isi pesan baru" not in logs
         await runner.run_examples("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
         await run_consumer_examples(runner)
 
         create_token, hash_token, write_file, use_token = shell_commands(
-            "deploy/tokens.md", "File format"
+            "deploy/machines.md", "Write a tokens file yourself"
         )
         for step in (create_token, hash_token, write_file):
             await runner.run(*step)
@@ -77,9 +77,11 @@ async def test_queue_readme_clients_and_tokens(tmp_path):
 
 async def run_consumer_examples(runner):
     """Run both Python examples of the queue manual until each has processed all messages."""
-    sequential_example, concurrent_example = (
-        block.text for block in code_blocks("queue-py/docs/python.md")
+    (sequential_block,) = code_blocks(
+        "queue-py/docs/python.md", "Python client for the message queue"
     )
+    (concurrent_block,) = code_blocks("queue-py/docs/python.md", "Process messages concurrently")
+    sequential_example, concurrent_example = sequential_block.text, concurrent_block.text
     setup_code = sequential_example.partition("    async for")[0]
     pictures = {"cat.png", *(f"{n}.png" for n in range(100))}
     processed = []
@@ -107,7 +109,7 @@ async def test_queue_membership_changes(tmp_path):
         await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
         await runner.run_examples("deploy/monitoring.md", "Check a node over HTTP")
-        assert "--virtual_nodes" in await runner.run_examples("docs/commands.md", "Flags of a node")
+        assert "--virtual_nodes" in await runner.run_examples("docs/http.md", "Flags of a node")
         await runner.run(START_JOINING_NODE)
         await runner.run("message-queue join 127.0.0.1:8003 --url 127.0.0.1:8000")
         assert "nodeD" in await runner.run("curl 127.0.0.1:8000/ring")
@@ -117,9 +119,9 @@ async def test_queue_membership_changes(tmp_path):
         assert members.count("127.0.0.1:") == 3
         await runner.wait_for_membership("/ring", 5)
         await runner.stop("nodeD", "nodeB")
-        await runner.run_examples("docs/addresses.md", "Move a node")
+        await runner.run_examples("docs/members.md", "Move a node")
         await runner.stop(*INITIAL_NODES)
-        await runner.run_examples("docs/addresses.md", "Move all nodes")
+        await runner.run_examples("docs/members.md", "Move all nodes")
         await runner.poll("curl 127.0.0.1:9101/queues/durable/peek", '"body":"a"')
 
 
@@ -131,7 +133,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.nodes["nodeA"].wait_log("WRITE key=nama-kota done version=2")
         await runner.nodes["nodeB"].wait_log("READ key=nama-kota miss state=S")
         assert "Balikpapan" not in (tmp_path / "nodeA.log").read_text()
-        await runner.run_examples("cache-py/docs/http.md", "Repeating a change safely")
+        await runner.run_examples("cache-py/docs/http.md", "Retry a write safely")
         await runner.run(START_JOINING_NODE)
         await runner.wait_for_membership("/members", 3)
         await runner.poll("curl 127.0.0.1:8002/members", '"version":3')
@@ -141,7 +143,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.wait_for_membership("/members", 5)
 
         await runner.stop("nodeD", "nodeB")
-        await runner.run_examples("docs/addresses.md", "Move a node")
+        await runner.run_examples("docs/members.md", "Move a node")
         await runner.poll("curl 127.0.0.1:9001/read?key=nama-kota", "Samarinda")
 
         runner.nodes["nodeC"].kill()
@@ -151,7 +153,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
             return all(len(json.loads(body)["peers_connected"]) == 1 for body in bodies)
 
         await until(is_failure_detected, poll_s=0.1)
-        await runner.run_examples("cache-py/docs/operating.md", "Lost members")
+        await runner.run_examples("docs/members.md", "Change the members over HTTP")
         await runner.poll("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
 
 
@@ -168,8 +170,8 @@ async def test_store_readme_with_openssl_certificate(tmp_path):
             log = (tmp_path / f"{name}.log").read_text()
             assert "berhasil" not in log
             assert "token-admin-123" not in log
-        await runner.run_examples("secure-app-py/docs/policies.md")
-        await runner.run_examples("secure-app-py/docs/http.md")
+        await runner.run_examples("secure-app-py/docs/tokens.md", "Write a policy")
+        await runner.run_examples("secure-app-py/docs/http.md", "Use the HTTP API")
 
 
 async def wait_for_replica(runner, primary):
@@ -198,7 +200,8 @@ async def test_store_hvac_and_python_examples(store_pair, tmp_path, monkeypatch)
     printed = []
     async with (
         store_pair.background_program(
-            python_program("secure-app-py/docs/python.md"), print=lambda *args: printed.append(args)
+            python_program("secure-app-py/docs/python.md", "Use asyncio"),
+            print=lambda *args: printed.append(args),
         ),
         SecureClient([url], "token-admin-123", trust=Trust(pin=[pin])) as store,
     ):
@@ -231,26 +234,28 @@ async def test_store_operations_manual(tmp_path):
         SessionRunner("secure", tmp_path / "a") as machine_a,
         SessionRunner("secure", tmp_path / "b") as machine_b,
     ):
-        help_text = await machine_a.run_examples("docs/commands.md", "Flags of a node")
+        help_text = await machine_a.run_examples("docs/http.md", "Flags of a node")
         assert "--audit_keys" in help_text
         assert "Examples:" in await machine_a.run("python main.py token create --help")
         await set_up_pair(machine_a, machine_b)
-        report = await machine_a.run_examples("secure-app-py/docs/operating.md", "Health")
+        report = await machine_a.run_examples("deploy/monitoring.md", "Health of the store")
         assert report.endswith("intact\nok\n")
-        await machine_a.run_examples("secure-app-py/docs/keys.md", "Rotate the keys")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Rotate the keys")
         await machine_a.run("mv master.key.old ..")
         await archive_audit_segment(machine_a)
         await back_up_and_restore(machine_a)
 
         await wait_for_replica(machine_a, "$A")
-        ((doctor_command, _),) = shell_commands("secure-app-py/docs/checklist.md")
+        ((doctor_command, _),) = shell_commands(
+            "secure-app-py/docs/operating.md", "Check a node for production"
+        )
         report = await machine_a.run_admin_command(doctor_command, exit_code=1)
         failed_checks = set(re.findall(r"^FAIL +(\S+)", report, re.MULTILINE))
         assert failed_checks - {"disk"} == {"tls", "audit"}, (
             report
         )  # The disk check depends on the host.
 
-        await machine_a.run_examples("secure-app-py/docs/failover.md", "Promote the replica")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Promote the replica")
         await machine_a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
         await salvage_and_move_audit_log(machine_a)
 
@@ -267,12 +272,12 @@ async def salvage_and_move_audit_log(machine_a):
     """Run the manual's remedies for a damaged database and a full disk on a stopped node."""
     await machine_a.stop("a")
     await machine_a.run("(cd data/a; mkdir damaged-1; cp store.db* keyring.json damaged-1)")
-    await machine_a.run_examples("secure-app-py/docs/operating.md", "Repair and salvage")
+    await machine_a.run_examples("docs/backups.md", "Back up a damaged store")
     verify = "python main.py backup --verify salvaged --master_key_file master.key"
     assert (await machine_a.run(verify)).startswith("ok: 1 keys")
 
     await machine_a.run("mkdir large")
-    for command, _ in shell_commands("secure-app-py/docs/audit.md", "Move the log"):
+    for command, _ in shell_commands("secure-app-py/docs/operating.md", "Move the audit log"):
         await machine_a.run(command.replace("/mnt/large", "large"))
     machine_a.restart("a", "--audit_file=large/audit/audit.log")
     await machine_a.poll(f'{CURL_AS_ADMIN} "$A/get?key=k"', '"value":1')
@@ -298,7 +303,7 @@ async def set_up_pair(machine_a, machine_b):
 async def archive_audit_segment(machine_a):
     """Archive a closed segment of the audit log, and run the manual's checks on the result."""
     archive_command, *checks = shell_commands(
-        "secure-app-py/docs/audit.md", "Archive and verify the log"
+        "secure-app-py/docs/operating.md", "Archive and verify the audit log"
     )
     # Rotate the audit log manually, because the node itself does so only after 64 MiB.
     await machine_a.stop("a")

@@ -26,7 +26,7 @@ def checkout(tmp_path_factory):
 
 
 def test_cache_test_commands(checkout):
-    suite, sim, mutations, litmus, races, model, soak = shell_lines("cache-py/docs/testing.md")
+    suite, sim, mutations, litmus, races, model, soak = shell_lines("cache-py/DESIGN.md", "Tests")
     assert " passed" in checkout.shell(f"{suite} -k test_tables")
     assert checkout.shell(sim).count("\n") > 1000
     assert "caught" in checkout.shell(f"{mutations} a-joiner-gets-the-dead-value --workers 1")

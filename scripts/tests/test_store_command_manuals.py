@@ -214,7 +214,7 @@ async def setup(tmp_path):
 
 
 async def test_renewing_all_certificates(setup):
-    steps = shell_commands("secure-app-py/docs/keys.md", "Renew a certificate")
+    steps = shell_commands("secure-app-py/docs/operating.md", "Renew a certificate")
     create, pin_peer, pin_nodes, pin_witness, install, *create_with_ca = (
         command.replace("DNS:store-a", "IP:127.0.0.1").replace("store-a", "127.0.0.1")
         for command, _ in steps
