@@ -5,6 +5,12 @@ the service and testkit to a temporary directory, replaces `old` with `new` in `
 tests listed in `catch`. At least one of them must fail. The same tests are first run on an
 unmodified copy, because a test that always fails would prove nothing.
 
+Each `[[bug]]` entry has these keys:
+
+* `id` and `why`: the mutation's name, and the guarantee that it breaks.
+* `file`, `old` and `new`: the change. `old` must occur exactly once in the file.
+* `catch` and `env`: the tests that must fail, and optional environment variables for them.
+
 A run that hangs or is stopped by pytest-timeout counts as caught, but is marked HUNG and counted
 separately, because it does not identify the problem. Mutations that take longer than a minute are
 listed at the end, because they need a more specific test.

@@ -2,6 +2,8 @@
 
 `make callers` runs this script. Its arguments are the path of uv, and the Python versions or
 interpreters to use. Each of them runs the tests of the current client with and without coverage.
+The default is Python 3.11 to 3.15. `PYTHONS="3.11 /path/to/python3.15"` selects other interpreters,
+which must be installed.
 """
 
 import os

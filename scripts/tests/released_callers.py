@@ -5,6 +5,9 @@
 The test files come from the git history, and use the current nodes, fixtures and support packages.
 A test whose source is the same in several releases runs only in the newest of them. If the
 arguments name some of `TEST_FILES`, only those files run, with the working tree's version first.
+
+This covers the releases from 0.3.0, and is part of the release run. Exclude a test only if it uses
+a private name that is gone, or asserts behavior whose change the changelog lists.
 """
 
 from __future__ import annotations

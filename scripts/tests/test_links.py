@@ -62,3 +62,22 @@ def test_translation_has_the_same_sections_and_links(name: str) -> None:
         return re.findall(r"^#+", text, re.MULTILINE), set(targets)
 
     assert outline(f"{name}.id.md") == outline(f"{name}.md")
+
+
+@pytest.mark.parametrize(
+    "link",
+    [
+        "deploy/kubernetes.md#remove-nodes",
+        "deploy/kubernetes.md#restore",
+        "deploy/machines.md#convert-an-existing-node",
+        "docs/classroom.md",
+        "docs/data-directories.md",
+        "docs/disks.md",
+        "queue-py/DESIGN.md#adding-a-message-field",
+        "secure-app-py/docs/operating.md",
+    ],
+)
+def test_pages_that_messages_name_exist(link: str) -> None:
+    """Installed releases keep printing these names. test_monitoring.py covers the alerts' links."""
+    page, _, anchor = link.partition("#")
+    assert anchor in {"", *heading_anchors(ROOT / page)}
