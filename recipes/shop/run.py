@@ -1,4 +1,21 @@
-"""Run the shop on the four clusters of `scripts/start.sh`, until Ctrl-C or until a process ends."""
+"""Run the shop on the four clusters of `scripts/start.sh`, until Ctrl-C or until a process ends.
+
+The shop survives the following faults, each of which `scripts/tests/test_shop.py` causes:
+
+* If the database is away for 10 s, each order is still shipped once. The worker passes
+  `retry_delay`, and checks for an earlier shipment.
+* If one order always fails or exits, only that order becomes a dead letter. The worker catches
+  exceptions outside `with message`. After an exit, a supervisor such as systemd must restart it.
+* If the event loop blocks, or 2,000 requests arrive together, no lock times out, and each price is
+  loaded once. The storefront shares its clients, and sets the cache's `timeout` and the lock's
+  `wait` to outlast the burst.
+* If the login expires, or a secret is replaced, no request fails. With `SHOP_JWT_FILE`, the program
+  logs in once as the role `shop` (see `secure-app-py/docs/jwt.md`). It reads a secret at each use.
+* If the worker gets SIGTERM or is killed, no order is lost. The worker calls `sys.exit` on SIGTERM,
+  which releases its lock. Otherwise the lock expires within 10 s.
+* If an operator purges the queue or clears the cache, the shop keeps running without those orders
+  or carts. This needs no code.
+"""
 
 import os
 import signal

@@ -91,13 +91,11 @@ async def test_first_program_of_clients_manual(tmp_path):
 
 
 @pytest.mark.skipif(not shutil.which("node"), reason="requires Node.js")
-async def test_election_program_stops_leading_after_a_release(tmp_path):
+async def test_election_recipe_stops_leading_after_a_release(tmp_path):
     async def read_line():
         return (await asyncio.wait_for(elector.stdout.readline(), 60)).decode().strip()
 
-    blocks = code_blocks("distributed-lock-py/docs/http.md")
-    program = tmp_path / "elector.mjs"
-    program.write_text(next(block.text for block in blocks if block.language == "js"))
+    program = ROOT / "recipes/election.mjs"
     async with service_cluster("lock", ROOT / MAIN_FILES["lock"], tmp_path) as cluster:
         env = os.environ | {"LOCK_MANAGER_URL": ",".join(cluster.urls)}
         elector = await asyncio.create_subprocess_exec(

@@ -13,6 +13,19 @@ it acts as a separate client.
 Synchronous code cannot be canceled. When a lock is lost, `held.lost` becomes true immediately, but
 `LeaseLost` is raised only at the end of the block. Check `held.lost` before an important write, and
 have the protected resource check the fencing token.
+
+In FastAPI, prefer the asyncio client in `async def` dependencies and generators. The blocking
+client is correct in `def` dependencies and streaming responses, with these limits:
+
+* The endpoint is another caller than its `def` dependency, so it cannot reenter the dependency's
+  lock. Yield the handle from the dependency, or pass the same `owner=` in both.
+* With either client, the body of a streaming response is another caller too, so it cannot reenter
+  the lock of a dependency.
+* Each waiting request occupies one of FastAPI's 40 threads. If they all wait, the holder has no
+  thread on which to continue until a wait times out, as with a `threading.Lock`. Do not use an
+  unlimited wait there.
+* If a client disconnects from a streaming response, FastAPI drops the generator without closing it.
+  Its lock is then released by the garbage collector, as `Lock` describes.
 """
 
 from __future__ import annotations
@@ -102,6 +115,9 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         The handles of these locks report them as lost. Threads that are waiting for a lock get a
         `RuntimeError`, and the iterators of `observe` end. The client reconnects if it is used
         again.
+
+        If no node responds, the client logs the locks that are still held. A lock without a lease
+        must then be released with `lock-manager release`.
 
         Args:
             within_s: How long to wait for the releases, in seconds. The default and maximum is 5.

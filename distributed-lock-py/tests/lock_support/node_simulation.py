@@ -11,6 +11,10 @@ procedures in the manual. The simulation checks that:
 * The cluster fails over or restarts at a random time scale (see `testkit.sim.liveness`).
 * The state machine's invariants hold, no node halts or logs an error, and a revoked token is
   rejected.
+
+Every run includes each kind of fault, a disk replacement, a damaged file, membership changes, a
+token reload and a restore. The scenarios with time limits in `sim/test_node_cases.py` and the tests
+of the client use the same servers.
 """
 
 from __future__ import annotations

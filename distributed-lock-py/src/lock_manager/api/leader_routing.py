@@ -31,7 +31,8 @@ _CONNECTIONS_PER_FORWARD = 2  # One from the client and one to the leader.
 class WaiterLimit(msgspec.Struct, eq=False):
     """A limit on the connections that are used by waiting acquires and watches.
 
-    Waiters must not use up all connections, because holders need one to release their locks.
+    Waiters must not use up all connections, because holders need one to release their locks. If the
+    node has one port, its peers need connections too.
     """
 
     limit: int

@@ -25,6 +25,8 @@ from lock_manager.vendor.nodekit.lifecycle.facts import DirectoryStatus
 class Error(openapi.Error):
     """The body of an error response. It may have further fields with details.
 
+    In the format of RFC 9457, `status` is renamed to `code`, and `detail` to `hint`.
+
     Attributes:
         status: Why an acquire or a renewal has failed with 409.
         lock_name: The lock that the error concerns. Example: "jobs"

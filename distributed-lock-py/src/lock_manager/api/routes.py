@@ -68,7 +68,14 @@ _ACQUIRE_DESCRIPTION = (
     "A different `lock_type` converts the hold. A downgrade takes effect immediately. An "
     "upgrade waits at the front of the queue until the other shared holders have released the "
     "lock. If two holders try to upgrade at the same time, the second is rejected as a "
-    "deadlock."
+    "deadlock.\n\n"
+    "With `X-Forward: true`, a follower also forwards a request that waits. If the client "
+    "disconnects, the leader cancels the wait. If the leader stops responding, the client "
+    "receives 503 within about 1.5 s.\n\n"
+    "The cluster remembers up to 4,000,000 request IDs for 10 minutes each, which allows 6,600 "
+    "per second. The sessions of numbered requests have a separate limit of 2,000,000. Beyond its "
+    "limit, a new ID or session gets 503 `Too many request ids to remember`, and has no effect. "
+    "Retries and the release of a held lock are still accepted."
 )
 _RELEASE_DESCRIPTION = (
     "Grants the lock to the next waiters.\n\n"
@@ -116,7 +123,8 @@ def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
     return {
         200: "Success",
         307: "This node is not the leader. The Location header points to the leader. "
-        "With the request header `X-Forward: true`, the node forwards the request instead.",
+        "With the request header `X-Forward: true`, the node forwards the request instead, and "
+        "names the leader in the response header `X-Forwarded-To`.",
         400: "Invalid request",
         **extra,
         503: "There is no leader, or leadership was lost. If `definite` is false, the request "

@@ -71,8 +71,9 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         locks: Several locks to acquire atomically, with one fencing token.
         wait_ms: How long to wait if the lock is not available. With 0, fail immediately. Example:
             5000
-        ttl_ms: The duration of the lease. Without it, the lock is held until it is released.
-            Example: 10000
+        ttl_ms: The duration of the lease. Without it, the lock is held until it is released. If
+            hundreds of thousands of leases expire together, their waiters may be served seconds
+            late. Example: 10000
         request_id: An idempotency key. For 10 minutes, a retry with the same key receives the
             original response. Example: "request-1"
         value: A text of up to 1,024 bytes that other clients can read while the lock is held.

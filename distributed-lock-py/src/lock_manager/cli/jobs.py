@@ -137,8 +137,7 @@ def run(
     receives LOCK_NAME and LOCK_FENCING_TOKEN in its environment. A DURATION is a number of seconds,
     or has a unit as in 500ms, 30s, 5m, 2h or 1d.
 
-    The lock is held until COMMAND and all processes that it started have exited. If the lease
-    cannot be renewed, they are stopped before it expires.
+    The lock is held until COMMAND and all processes that it started have exited.
 
     As under flock, COMMAND inherits the terminal, the open files and the ignored signals. A nested
     `run` for a lock that the job already holds fails immediately with 75.
@@ -149,8 +148,36 @@ def run(
     --max_time and a lost lease stop all processes together. Send signals to the process ID of
     `run`, because a signal to its whole process group reaches COMMAND twice.
 
-    Other exit codes: 75 if the lock is held by another client, 70 if it was lost, 69 if no node is
-    available, 124 after --max_time, and 126 or 127 if COMMAND cannot be run or found.
+    If the lease cannot be renewed, a supervisor process sends SIGTERM to all processes of the job.
+    It does so --grace before the lease expires, but no earlier than a third of --ttl before. It
+    sends SIGKILL 0.1 s before the expiry. This also works if `run` itself is suspended or killed.
+
+    The operating system cannot stop everything in time. Pass LOCK_FENCING_TOKEN to any resource
+    that must be safe in these cases:
+
+    * `lock-manager release` gives the lock to the next client immediately. The job is killed
+    without a grace period as soon as `run` is notified, which normally takes a few milliseconds.
+
+    * A process in an uninterruptible system call, such as a write to a hung NFS mount, exits only
+    when the call returns. A request that was already sent may still arrive.
+
+    * If the whole machine is paused or asleep, the job is killed only after the machine resumes,
+    and may run for a moment first.
+
+    * Work that another service does for the job, as with `docker run`, `systemd-run` or `ssh`, is
+    not part of the job. Processes of another user, as under `sudo`, cannot be killed.
+
+    * If both `run` and its supervisor are killed with SIGKILL, only COMMAND itself dies on Linux,
+    and nothing dies on macOS.
+
+    * macOS cannot track orphans. A background process is missed if its parent exits within 0.25 s
+    of starting it.
+
+    * Windows has no SIGTERM, so the job is killed without a grace period. The job dies with `run`,
+    but continues while `run` is suspended.
+
+    Exit codes of `run` itself: 75 if the lock is held by another client, 70 if it was lost, 69 if
+    no node is available, 124 after --max_time, and 126 or 127 if COMMAND cannot be run or found.
     """  # noqa: D301 - click needs the backspace character
     lock = LockOptions(
         name=name,

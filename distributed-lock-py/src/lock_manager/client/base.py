@@ -113,7 +113,12 @@ class BaseClient(ABC, Generic[L]):
     ) -> L:
         """Return a lock, to use in a `with` statement, as a decorator or through `acquire`.
 
-        The lease is renewed automatically while the lock is held.
+        The lease is renewed automatically while the lock is held, after a third of `ttl` and at
+        least every 10 s. The client detects a forced release at its next renewal, or when it
+        releases the lock. freezegun stops the renewals, so use time-machine in tests.
+
+        A waiting request keeps its position in the queue even behind a proxy that closes idle
+        connections, as long as the proxy's timeout is at least one second.
 
         Args:
             name: The name of the lock. For a decorator, this may be a function that returns the
@@ -149,7 +154,14 @@ class BaseClient(ABC, Generic[L]):
             Reentry does not convert a lock. An exclusive request after a shared one waits for that
             hold, and a shared request inside an exclusive hold stays exclusive.
 
+            With `owner`, reentry also works across callers. For example, a pytest fixture that
+            yields inside `with client.lock("db", owner=request.node)` lets its test enter
+            `client.lock("db", owner=request.node, reentrant=True)`.
+
         Default owners:
+            A hold belongs to the thread or task that acquired it, in its `contextvars` context. The
+            jobs of a pool and suspended generators are separate owners, even on one thread.
+
             Without `owner`, the client infers from the call stack which code belongs to one job,
             and for loops from the bytecode. That is tested up to Python 3.15. On a later version,
             the client logs one warning when it reads bytecode. Prefer `owner` to relying on these

@@ -321,7 +321,10 @@ class Lock(LookupTarget):
         """Decorate a function, a generator or a coroutine function, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. A coroutine
-        waits for the lock without blocking its event loop. The function can read `held`.
+        waits for the lock without blocking its event loop.
+
+        To read `held` in the function, assign the lock to a variable and decorate with `@lock`. Put
+        the lock below other decorators, such as `contextmanager`.
         """
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))

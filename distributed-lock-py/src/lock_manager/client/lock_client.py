@@ -25,6 +25,10 @@ class LockClient(BaseClient[Lock], AsyncOnly):
     Open the client with `async with`. It can be used from any event loop in the process, including
     several concurrently.
 
+    In synchronous code, use `lock_manager.blocking` instead. `async_to_sync` and `asyncio.run`
+    create a loop for each call, so each call needs a new connection. With TLS, that triples its CPU
+    time.
+
     Each event loop has its own connections, and sends its own requests. If a task blocks its loop,
     the requests of the other tasks are delayed, but a free lock does not time out. A background
     thread sends their releases after half a second. It also renews the grants that they have not
@@ -64,6 +68,9 @@ class LockClient(BaseClient[Lock], AsyncOnly):
 
         The handles of these locks report them as lost, and the iterators of `observe` end.
         `async with` opens the client again.
+
+        If no node responds, the client logs the locks that are still held. A lock without a lease
+        must then be released with `lock-manager release`.
         """
         self._reads.end_observers()
         await self._close(is_forced=True)

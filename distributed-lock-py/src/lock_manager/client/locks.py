@@ -284,7 +284,10 @@ class Lock(LookupTarget, AsyncOnly):
         """Decorate a coroutine function or an asynchronous generator, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. If the lock is
-        lost, its next step raises `LeaseLost`. The function can read `held`.
+        lost, its next step raises `LeaseLost`.
+
+        To read `held` in the function, assign the lock to a variable and decorate with `@lock`. Put
+        the lock below other decorators, such as `asynccontextmanager`.
         """
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))

@@ -8,6 +8,14 @@ clients.
 Requests that arrive while earlier batches are in flight go into the next batch. This provides group
 commit without a timer.
 
+Most of a node's time is spent in system calls, mainly in writes that wake a sleeping process with
+cold caches. Decoding, applying and encoding a command cost little, and storage is the smaller part
+of a single client's latency. The node therefore batches requests, and postpones the work that no
+client is waiting for. Simple requests bypass aiohttp, and the client does not use aiohttp either.
+
+A full garbage collection blocks the event loop for a time that grows with the number of locks. The
+state has no reference cycles, so the node runs such collections rarely.
+
 Cluster time is the replicated clock that measures leases, and advances only while there is a
 leader. A node's position is its Raft ID. Guarantee numbers refer to
 docs/guarantees.md.

@@ -1,6 +1,10 @@
 """The measurement of how long the disk takes, including an operation that has not returned.
 
 A store with a slow disk keeps committing while it is idle, to detect that the disk has recovered.
+
+Disks that are all equally slow normally cause no failover. However, if all disks suddenly take
+seconds for a sync, and the leader's first such sync takes over 0.3 s longer than a follower's,
+leadership may change once.
 """
 
 from __future__ import annotations

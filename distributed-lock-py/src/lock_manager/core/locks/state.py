@@ -19,6 +19,9 @@ grants adjacent shared requests together, and prevents a shared request from ove
 one. A conversion (an upgrade or downgrade) counts only the weight that it adds to the client's
 hold, and is queued ahead of all other waiters.
 
+A small semaphore request therefore never overtakes a large one. This lowers throughput but prevents
+starvation.
+
 Records never form reference cycles, so they are excluded from garbage collection with `gc=False`.
 With a million locks, a collection would otherwise stall the node.
 """

@@ -6,6 +6,8 @@ After a read arrives, the leader records its commit index and has a majority con
 still the leader. Every write that was acknowledged before the read is then at or below the recorded
 index, so the read can be served once that index is applied. Each such confirmation is a numbered
 round, which covers all reads that were waiting when it started.
+
+A leader lease would save the round, but would depend on the accuracy of the clocks.
 """
 
 from __future__ import annotations
