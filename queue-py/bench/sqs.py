@@ -3,7 +3,10 @@
     python bench/sqs.py
 
 This process sends the same requests as boto3, but without boto3, which is slower than the server.
-If moto is installed, its server is measured too.
+If `moto[server]` is installed, its server is measured too. Signatures are not verified.
+
+Both APIs are driven by equally minimal clients. Slower clients lead to smaller batches, which cost
+more per message.
 
 The targets take turns, and each starts from an empty queue. The column "x" is the median ratio of a
 target's CPU time to that of the native API. The native API acknowledges and fetches in one request,

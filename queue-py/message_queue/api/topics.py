@@ -167,7 +167,12 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             "ordered in every queue. Only the topic deduplicates, and only the topic's size "
             "limit applies.\n\n"
             "The number of messages times the number of subscriptions may not exceed 100,000, "
-            "so a topic with more than 100 subscriptions needs smaller batches.",
+            "so a topic with more than 100 subscriptions needs smaller batches.\n\n"
+            "A costly filter delays all publishes of its topic, while other topics and queues "
+            "continue. For example, 150 `prefix` conditions on a list of 100,000 strings take "
+            "several seconds. To end such a match, change the filter or unsubscribe. A publish "
+            "that has waited for 50 seconds fails with 503 `Filters are too costly`, and is not "
+            "stored.",
             body_example={"topic": "events", "body": "cat.png", "headers": {"kind": "image"}},
         ),
         Route(
@@ -232,6 +237,9 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             description="The queue receives a copy of each later message that matches the "
             "filter. The topic and the queue are created if necessary. The queue then exists "
             "until it is deleted, even while it is empty. A topic can have 1,000 subscriptions.\n\n"
+            "A filter maps header names to lists of conditions, as an SNS filter policy does. A "
+            "message matches if each named header satisfies at least one of its conditions. "
+            "`message-queue subscribe --help` lists the conditions.\n\n"
             "A filter that is enclosed in `$body` and `matches` applies to the body, like SNS's "
             "`FilterPolicyScope=MessageBody`:\n\n"
             "* The body must be a JSON object, or a string that contains one, with up to 100 "

@@ -72,6 +72,26 @@ def subscribe(
     \b
     message-queue subscribe events billing --filter kind=order --filter kind=refund
     message-queue subscribe events audit --filter '{"amount": [{"numeric": [">", 100]}]}'
+
+    A JSON filter has the syntax of an SNS filter policy, with up to 150 conditions and 32 KiB. It
+    maps header names to lists of conditions. A message matches if each named header satisfies at
+    least one of its conditions:
+
+    \b
+    "order", 5, true, null             Equals the value.
+    {"prefix": "eu-"}                  Starts with the text.
+    {"suffix": ".png"}                 Ends with the text.
+    {"equals-ignore-case": "Order"}    Equals the text in any case.
+    {"wildcard": "img-*.png"}          Fits the pattern, where * is any text.
+    {"cidr": "10.0.0.0/24"}            Is an IPv4 or IPv6 address in the network.
+    {"numeric": [">", 0, "<=", 5]}     Satisfies one or two comparisons.
+    {"anything-but": ["test", "demo"]} Is present and has none of the values.
+    {"exists": false}                  Is absent, or with true, present.
+
+    A string never equals a number, and `publish --header` always sends strings. In a wildcard, a
+    backslash escapes * or itself. "anything-but" also takes a prefix, suffix or wildcard condition.
+    A single condition needs no list. The key "$or" holds a list of filters, of which one must
+    match.
     """  # noqa: D301 - click's \b marker needs a regular string
     body = {"filter": _parse_filter(filters)}
     call(url, token, "PUT", path_of("topics", topic, "subscriptions", queue), body=body)

@@ -39,7 +39,11 @@ class Message(AsyncOnly):
     attempt also counts.
 
     If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
-    job's child tasks in a `TaskGroup`, which raises their exit inside the block.
+    job's child tasks in a `TaskGroup`, which raises their exit inside the block. With `gather`, the
+    exit can look like a shutdown, so the message would be retried forever.
+
+    A crash during the first delivery does not count as an attempt, because the server cannot know
+    which prefetched message caused it.
 
     A handler of SIGTERM or SIGINT may set a flag that makes the job exit. That exit is not counted
     if the main thread installed the handler and then called `consume`. In other threads, and for

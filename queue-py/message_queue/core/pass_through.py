@@ -1,8 +1,26 @@
 """The fields of a message that the queue stores and delivers, but that never affect a delivery.
 
 `NewMessage` and `MessageMeta` are the peer format and the stored format, so each has these fields
-at fixed positions, under the same names. All other code carries one `PassThrough`. DESIGN.md
-explains how to add a field.
+at fixed positions, under the same names. All other code carries one `PassThrough`.
+
+To add a field, such as `sender`:
+
+1. Append `sender: bytes | None` to `PassThrough`. The value is encoded JSON.
+2. Append it with the default `None` to the peer format `NewMessage` and the stored format
+   `MessageMeta`. The node does not start while these three differ.
+3. Accept it in `MessageBody`, `MessagesBody` and `_build_message` of `api/schemas.py`.
+4. Convert it from and to JSON in `api/rendering.py`, `core/backup_records.py` and
+   `sqs/move_tasks.py`. Each of them raises an error until it handles the field. Add the field to
+   `_TEXT_DECODERS` in `api/backup.py`, so that a restore validates it.
+5. Add two values to `SAMPLES` in `tests/sim/test_pass_through.py`, which fails without them. The
+   test follows every field from a producer to a consumer through batching, forwarding, storage,
+   dead letters, topics and a backup.
+6. Describe the field in `api/response_schemas.py` and in `tests/fixtures/FORMATS.md`, and expose
+   it in the Python client. A node of the previous release ignores the field, so it can be lost
+   during a rolling upgrade.
+
+A field that affects the delivery, such as a priority, goes into the lists of `check_format` in
+`core/delivery/message.py` instead, and into `build_meta` and `build_entry` there.
 """
 
 from __future__ import annotations

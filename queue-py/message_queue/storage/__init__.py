@@ -1,5 +1,8 @@
 """Durable storage: the segmented log, its index, snapshots, recovery and compaction.
 
+All partitions share one log, because 64 files would need 64 syncs. Only leaders keep bodies in
+memory, and every read from disk verifies a checksum.
+
 Read the modules in this order:
 
 ```

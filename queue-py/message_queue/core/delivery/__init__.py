@@ -12,7 +12,8 @@ To save memory and time, the leader represents each message in one of three ways
 * An `InFlightBatch` is one object for consecutive plain messages that were leased together.
 
 The last two are optimizations. Whenever they cannot support an operation, the affected messages are
-converted to entries.
+converted to entries. For example, all messages that were leased to a consumer become entries when
+that consumer dies. Far fewer entries than plain messages fit in memory.
 
 The modules use these terms:
 

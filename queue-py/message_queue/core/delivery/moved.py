@@ -2,6 +2,9 @@
 
 Replication does not distinguish a moved message from an acked one. Without this record, a late ack
 of a dead letter would succeed although the message still exists in the dead-letter queue.
+
+A partition remembers at least its 256 most recently moved messages, and up to 262,144 if they were
+produced consecutively.
 """
 
 from __future__ import annotations

@@ -23,7 +23,8 @@ that it rejects.
 Unlike a dedupe mark, a position never expires and takes constant space. Writing to all subscribers
 within the request would need a transaction across partitions, and one full queue would fail it. A
 log for each subscriber would multiply the writes. The cost of the shared log is that a stalled
-subscriber keeps all later entries on disk, even those that it skips.
+subscriber keeps all later entries on disk, even those that it skips. Only the disk, the node's
+memory limit and the queue's retention bound the messages that are pending for a full subscriber.
 """
 
 from __future__ import annotations

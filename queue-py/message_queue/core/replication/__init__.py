@@ -31,7 +31,22 @@ an ack of put A. Node 1 wins the election with node 2's vote and merges the two 
 holds puts B and C. It fetches the body of put C, replicates the seal and starts serving. Put D,
 which only node 0 stored, was never committed, so node 0 drops it when it installs the seal.
 
-The terms correspond as follows:
+Only a replica that has kept its data is a *voter*. An empty or damaged replica becomes one by
+copying the partition. If too few voters are left for a majority, an election must be *unanimous*.
+So must a partition's first election, its *bootstrap*, which is why a new cluster waits for its last
+node.
+
+RabbitMQ, JetStream and Redpanda use Raft, and this repository has a Raft core in the lock manager.
+The queue does not use it for these reasons:
+
+* It saves no CPU time on the same records (`bench/consensus.py`).
+* It would replace only the election, leader and follower code, about 1,500 lines.
+* It would need snapshots that leave bodies in place, a log that keeps no bodies in memory, and
+  truncation in the index.
+* It cannot merge the surviving records when two of three disks are damaged.
+* Opening the data of earlier releases needs this protocol's election anyway.
+
+The terms of the three protocols correspond as follows:
 
 ```
 This package                  Raft                      Viewstamped Replication

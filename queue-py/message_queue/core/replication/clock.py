@@ -8,6 +8,11 @@ expire everything when it resumes. The skipped time, including any time for whic
 stopped, accumulates in `missed_ms`. It is added once a majority of the nodes has missed that much.
 Time therefore passes while the whole cluster is down, but a single wrong clock has no effect.
 
+A node's downtime is the smaller of the times that have passed on its monotonic clock and on its
+wall clock. If the machine was powered off, the downtime is taken from the wall clock, up to the
+amount that a majority of the nodes confirms. A node without peers counts from the time its machine
+booted.
+
 A node logs cluster time periodically while it holds any message.
 """
 
