@@ -34,6 +34,32 @@ def add_to(group: commands.Program) -> None:
         damaged or the database is an older copy, keys can have older values. Among several salvaged
         nodes, the one that has lost the least keeps their shared keys. An empty file named
         accept-data-loss in the directory has the same effect at the node's next start.
+
+        With backups, a node is repaired without a salvage once it reaches every member that has
+        keys. Its outdated values move to outdated/, which is as large as the old database. A
+        running node with damaged rows keeps serving its other rows. If its files are deleted or
+        replaced, it exits with status 1, and is repaired at its next start. An embedded node raises
+        CacheUnavailable instead, also if its whole directory is moved, and restarts with whatever
+        is left at the original path.
+
+        Without backups, a node with a damaged directory exits with status 2, or raises ConfigError
+        if it is embedded. A node with an empty or outdated directory waits if its store is SQLite.
+        With Redis, an HTTP origin or an embedded node, it continues empty, and /readyz warns until
+        you accept the loss. With --store=memory, it continues empty unless the only members with
+        data use SQLite.
+
+        The file of --store=sqlite:PATH belongs to the directory. A wrong path therefore counts as
+        damage, and so does an empty directory beside a file that has keys. A node that waits in an
+        empty directory creates new files there, so move them away before you put the original ones
+        back.
+
+        If the directories are emptied in turn, each after the previous node is ready, no value is
+        lost. If all are emptied before any node begins to copy keys, the cache starts empty, unless
+        a member had joined. Otherwise, all nodes wait. To keep the keys of the intact members,
+        accept the loss on the emptied ones, which works only if none of those had joined.
+
+        Do not start a node with an empty directory beside nodes of release 0.1.0, because it can
+        report its keys as absent.
         """
         # The other subcommands should not wait for the storage modules to load.
         from mesi_cache.storage.integrity.examination import examine, salvage_directory

@@ -26,6 +26,17 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
     If a single node loses its whole log during a join, it waits for the new node even after a
     salvage, because that node may have the messages. If both are lost, delete the directory to get
     a new cluster.
+
+    A repair needs no salvage, but the other replicas must be running and intact: both others of
+    three, or the other one of two. A running node restores the segment that it has open, and
+    resumes as soon as another missing one is back. Damaged segments can move to log/quarantine/
+    after the node is ready.
+
+    In two cases, a node salvages corrupt records by itself, although never a missing file. The
+    first is that each message has only one copy. The second is that the node runs with
+    --fsync=interval or --fsync=never, and its running peers have corrupt records too, as after a
+    power failure. /readyz then warns until you run --accept_data_loss, which you can do on one node
+    at a time.
     """
     # The other subcommands start faster without the node's modules.
     from message_queue.node.lifecycle.doctor import run

@@ -109,9 +109,10 @@ def raise_tokens(connection: Connection, min_fencing_token: int | None) -> None:
     Run this if the cluster has started from copies of its disks, or from empty disks without a
     backup. Current holders keep their locks and tokens. `restore` and `recover` include this step.
 
-    The tokens continue at the current Unix time in microseconds, a number of 16 digits. The first
-    time that they are raised, any roughly correct clock is safe. After that, the leader's clock
-    must not be behind the clock that was used last time by more than the time that has passed.
+    The tokens continue at the current Unix time in microseconds, a number of 16 digits. They stay
+    below 2^53, so JavaScript represents them exactly. The first time that they are raised, any
+    roughly correct clock is safe. After that, the leader's clock must not be behind the clock that
+    was used last time by more than the time that has passed.
 
     The request is rejected with "Clock is behind" if the clock contradicts the backup or the last
     known token. Correct the clock, or pass --min_fencing_token with a number above every token that

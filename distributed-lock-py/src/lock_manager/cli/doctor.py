@@ -34,6 +34,16 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
     --accept_data_loss needs the snapshot and the membership. It keeps the log up to the first
     damaged entry, and the longest log among all members wins. A single node also keeps the later
     entries, whose holds may get other tokens. The cluster then raises the fencing tokens.
+
+    A damaged or empty node needs no salvage while a leader has a majority without it. The leader
+    repairs one node at a time. A running node that finds damage needs no peer, because it rewrites
+    its store from memory. /readyz then warns until the next restart.
+
+    A repair needs free space of twice the size of the leader's last snapshot, which the leader's
+    log shows. If the disk is full, move damaged-N/ to another disk. If that is not enough, release
+    locks and restart the node.
+
+    A node that needs a repair and has a new address waits until you remove it and add it again.
     """
     from lock_manager.storage import StoreError
     from lock_manager.storage.identity import SERVICE

@@ -499,6 +499,46 @@ def doctor_command(
     and policies, and drops all tokens and secret IDs. The node becomes the primary, and its peer
     quarantines its own data. The command works on an encrypted copy in the temporary directory,
     which needs the space for two copies.
+
+    A repair from the other node needs free space of the size of that node's store.db, in addition
+    to the usual reserve. A replica that has fallen behind the log needs up to twice that.
+    `disk_problem` in /status shows what is missing. Saving a database that was deleted while its
+    node runs needs the space for one copy.
+
+    A node whose directory was copied or moved to another file system logs "is a copy", and serves
+    no data until it reaches the other node. On some file systems, chown or chmod on the file
+    `origin` has the same effect. If a copied or outdated node has lost its peer, run `promote
+    --force` on it. If a primary logs "Primary holds less than its replica", stop it until the
+    replica has taken over, if necessary with `promote --force`.
+
+    The items of the production checklist have these requirements:
+
+    master-key: The key is a private file outside the data directory, and no files are left over
+    from a rotation. With --url, the node has no warning about its key file.
+
+    certificate: The certificate is valid for at least 14 more days, names the node's host, and has
+    a private key. The peer and the witness have their own certificates, which are pinned or issued
+    by --tls_ca.
+
+    tls: --tls_min=1.3 is set. This is possible only if all clients support TLS 1.3.
+
+    tokens: The tokens file contains only hashes. All other tokens expire, and none was created with
+    a demo token. With --url, the node has no warning about its tokens file or policies file.
+
+    replication: The replica is in step.
+
+    audit: Two --audit_file copies are on different disks, both are intact, and the peer's anchors
+    are stored.
+
+    data: All data decrypts, nothing is quarantined or set aside, and no rotation is unfinished.
+
+    backups: The newest backup is at most 8 days old.
+
+    disk: At least 1 GiB and 5% of each disk are free, and other users cannot access the
+    directories.
+
+    service: The node is ready, and has not rejected requests because of the audit log. With a
+    witness, the pair can fail over.
     """
     audit_files = [expand_path(path) for path in audit_file]
     directory = DirectoryDoctor(node, audit_files)
