@@ -26,6 +26,29 @@ from mesi_cache.vendor.nodekit.formats import encoding
 
 REMOVAL_WAIT_S = 10.0  # The members verify their keys and agree on a view before they respond.
 
+_ADD_HELP = """
+The cache admits a node only while all members are running and no client waits for earlier leases to
+expire. A join pauses clients briefly. The node's --store must be of the same kind as the members',
+with the same database number, prefix or path. Keys have no backups while a member joins or leaves,
+or with fewer than three members.
+
+No change begins until all members have verified and repaired their stored keys. If a member has
+found damage while another one is down, restart the damaged member so that it can repair itself.
+"""
+_REMOVE_HELP = """
+With --lost, a cache without backups loses the node's keys, or with an external backing store only
+the writes of its last second. New versions start far above the old ones, so a delayed /cas cannot
+overwrite new data. If you declare half or more of the members lost, the others cannot confirm that
+they have the latest writes. A remaining node that had been cut off before the loss then serves its
+older values.
+
+--lost also unblocks a change that waits for the node, which /members lists in `change.waits_for`.
+If the node was joining, the join is canceled, and no value is lost unless an old member is lost
+too. If it was leaving, the values that it had not handed over are lost. If it is any other member,
+the change continues without it, and the values whose home it was are lost. An external store keeps
+what it has received.
+"""
+
 
 def _load_secret(_: click.Context, __: click.Parameter, path: str | None) -> ClusterSecret | None:
     if path is None:
@@ -47,6 +70,8 @@ class CacheMembers(Adapter):
     """The member list of the cache."""
 
     columns = (*COMMON_COLUMNS, "backup")
+    add_help = _ADD_HELP
+    remove_help = _REMOVE_HELP
     remove_options = (
         click.Option(
             ["--cluster_secret_file", "secret"],

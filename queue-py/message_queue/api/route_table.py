@@ -304,7 +304,8 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(RingChangeResponse,),
             responses=_RING_CHANGE_STATUSES,
             description="Start the new node with `--join` first. It then copies its share of "
-            "the partitions.",
+            "the partitions. The change is complete when `/ring` shows a higher `version` than "
+            "this response and `change` is null.",
         ),
         Route(
             "POST",
@@ -316,7 +317,8 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(RingChangeResponse,),
             responses={404: "No such node", **_RING_CHANGE_STATUSES},
             description="The node keeps serving until its partitions have moved. It can be "
-            "stopped afterward.",
+            "stopped once `/ring` shows a higher `version` than this response and `change` is "
+            "null.",
         ),
         Route(
             "GET",

@@ -21,11 +21,27 @@ from message_queue.vendor.nodekit.cli.members.adapter import (
 from message_queue.vendor.nodekit.client.admin_client import RejectedError
 from message_queue.vendor.nodekit.client.credentials import Token
 
+_ADD_HELP = """
+To cancel a join, remove the node. To cancel the join of a cluster's second node, that node must
+run, if necessary with an empty directory, because two replicas have no majority without it.
+
+A cluster of release 0.4.0 admits a node of this release, but the join never completes, so remove
+that node again.
+"""
+_REMOVE_HELP = """
+To cancel a removal, run `join` with the node's address.
+
+An initial node that is lost need not be removed. It can start with an empty directory at a new
+address, if you update --peers on every node.
+"""
+
 
 class QueueMembers(Adapter):
     """The nodes of the ring."""
 
     columns = (*COMMON_COLUMNS, "position", "owned")
+    add_help = _ADD_HELP
+    remove_help = _REMOVE_HELP
 
     async def read_membership(self) -> Membership:
         """Return the ring's nodes, and how many partitions have moved."""
