@@ -99,7 +99,8 @@ class Config(settings.NodeConfig):
     await_restore: bool = setting(
         yes_or_no,
         "Reject clients while the cluster is empty, until lock-manager restore or raise-tokens has "
-        "run. Set it on every node. It has no effect on a cluster that has issued a token.",
+        "run. Set it on every node. It has no effect on a cluster that has issued a token. If "
+        "you leave it set, it also keeps clients away after an unnoticed loss of all disks.",
         default=False,
     )
     heartbeat_ms: int = setting(

@@ -164,8 +164,19 @@ def restore(
     same names. The messages get new IDs. A queue accepts them even beyond its max_length, and the
     cluster can have any replication factor.
 
+    Queues keep their settings, including SQS attributes and tags. Topics keep their subscriptions,
+    and the messages that a subscriber has not received yet. Messages keep their bodies, headers,
+    priorities, groups, order and enqueued_at. Delays and TTLs end at their original times, and dead
+    letters can still be redriven.
+
+    Receipts, leases, attempt counts and the deduplication window are not restored. A message's age
+    for retention_ms starts again.
+
     If FILE is -, the backup is read from standard input into a private temporary file in TMPDIR, so
     that it can be checked first. The number for --resume is valid only for the same backup.
+
+    Windows PowerShell 5 changes the encoding of piped text, so use files or cmd there, for `backup`
+    too.
     """
     from message_queue.cli.backup_file import InvalidBackupError
     from message_queue.core.backup_records import MessageRecord

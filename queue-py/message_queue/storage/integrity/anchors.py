@@ -11,6 +11,12 @@ unanimous election.
 A snapshot of the file system keeps inodes, so peers also record the synced end of each node's log.
 If every peer that saw the later state is down, the rollback goes undetected. To rule that out,
 every restart would have to wait for all replicas, which would give up fault tolerance.
+
+A copy of the running state that is written back over the existing files is not recognized either,
+whereas on overlayfs even a `chown` looks like a copy. With `--fsync=never`, not even a peer that
+saw the later state can detect a rollback. After an undetected rollback, the node can form a
+majority that lacks confirmed messages. A returning peer then logs `void_dropped` for the lost
+messages.
 """
 
 from __future__ import annotations

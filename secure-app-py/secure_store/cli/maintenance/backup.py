@@ -79,6 +79,9 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> Non
     the primary of a new cluster, in the next epoch, so nodes of the old cluster reject it.
 
     Tokens that were revoked after the backup become valid again, unless you pass --without_tokens.
+
+    Tokens that were created after the backup become invalid. `vault agent` then logs in again,
+    provided that its secret ID is in the backup.
     """
     if node.id is None:
         raise ConfigError("--id is required: it names the restored node")
