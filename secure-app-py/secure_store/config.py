@@ -101,7 +101,8 @@ class Config(settings.CommonConfig):
     mode: Mode | None = setting(
         lambda text: Mode(one_of("available", "strict")(text)),
         "Behavior while the replica is unreachable: continue alone and mark responses as "
-        "degraded (available), or reject writes (strict).",
+        "degraded (available), or reject writes (strict). The pair stores the mode, so you only "
+        "need to pass it to one node.",
         flag="replication",
         default=None,
         default_text="the current mode, initially available",

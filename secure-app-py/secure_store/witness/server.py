@@ -2,6 +2,10 @@
 
 Only nodes with a pinned certificate can send requests. Other clients can reach nothing but the
 health checks, and the primary through the optional relay.
+
+If the witness cannot write, for example because its disk is full, its `/readyz` has a warning and
+both nodes report that they cannot fail over. That takes up to 5 s, or 35 s if the disk hangs. The
+witness recovers without a restart.
 """
 
 from __future__ import annotations

@@ -37,9 +37,31 @@ from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.config.tls import client_context
 
+_AUDIT_HELP = """Verify or archive an audit log.
+
+A node reports `audit_lost` if its log is deleted, truncated or renamed. SIGHUP makes it check
+immediately.
+
+A node that starts without its volume has new audit keys, so it sets an --audit_file on another disk
+aside and starts an interim log. When the volume returns, the node sets the interim log aside in the
+same way. It copies its own log from another --audit_file if there is one. Otherwise it reports
+`audit_lost`, unless you have moved its own log back before the start.
+
+If a node is reverted to a snapshot, a log on another disk stays complete. If that log shows writes
+that the snapshot lacks, the node reports its database as damaged. The node is repaired once its
+peer is the primary, and has either those writes or a later epoch. Without a witness, the peer of a
+reverted primary needs `promote --force`.
+
+If all nodes have accepted writes on old copies, such logs also show writes that the current
+directories lack. A node then reports even its current database as "replaced with an older copy".
+Stop all nodes, and put the current directories back. On both nodes, move audit.log* and
+audit/anchors-*.jsonl elsewhere, and keep them as evidence. Then start the nodes, and run `audit
+archive` with --accept for each log.
+"""
+
 audit_group = Group(
     "audit",
-    help="Verify or archive an audit log.",
+    help=_AUDIT_HELP,
     examples=["main.py audit verify --id nodeA --anchors data/nodeB/audit/anchors-nodeA.jsonl"],
 )
 
@@ -82,6 +104,10 @@ def verify_log(
 
     Exit codes: 0 intact, 10 entry edited, 11 entry deleted, 12 entries reordered, 13 log truncated,
     14 log rewritten, 15 log forked, 16 last line incomplete.
+
+    A node that logs "was written with the keys of another data directory" has moved an old log into
+    damaged-N. To verify that log, pass the old directory as --data_dir and the moved file as
+    --audit_file.
     """
     data_dir, keyring = node.open()
     log_path = expand_path(audit_file or data_dir / "audit" / "audit.log")

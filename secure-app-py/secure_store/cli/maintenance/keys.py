@@ -131,6 +131,19 @@ def rotate_keys(
     With --master, the new master key is read from <master key>.next on the node's machine, or
     generated if that file does not exist. The old key is kept as <master key>.old. After this
     command exits with 0, only older backups need it.
+
+    A rejected rotation changes nothing. If <master key>.old exists already, it is renamed to
+    <master key>.old.1.
+
+    A running node checks its master key file every two seconds, and warns in /readyz if the next
+    start would fail, for example because a deployment tool has restored the old file. Do not stop
+    that node. If the correct file is lost, write a new key from `openssl rand -base64 32` to the
+    file, with mode 600. Then run this command with --master and --url, which switches to the new
+    key.
+
+    A node cannot replace a master key that is mounted as a single file or on a read-only volume,
+    such as a Kubernetes Secret. In that case, mount the new key as <master key> and the old one as
+    <master key>.old, and restart the node. After that start, only older backups need the old key.
     """
     if node.id is None and node.data_dir is None:
         return _rotate_online(connection, rotate_master, wait_s)

@@ -65,6 +65,8 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> None:
     The command reads the copy's log, which has the last 20,000 writes or 64 MiB.
 
     FILES defaults to all quarantined copies in the data directory.
+
+    After an automatic failover, a copy normally holds only writes that were never acknowledged.
     """
     data_dir, keyring = node.open()
     paths = [expand_path(file) for file in files] or sorted(data_dir.glob("quarantine-*.db"))
