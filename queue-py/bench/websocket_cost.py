@@ -6,6 +6,18 @@ A child process serves both implementations as echo endpoints on loopback. The b
 between them and reports the median CPU time that the server process uses per echoed message.
 
 A second table compares only the parsing and encoding with the I/O-free protocol of `websockets`.
+
+With `--rounds 5 --messages 1000` on two 2 GHz Xeon cores, a frame of 100 bytes takes this CPU time:
+
+| Work | Frames in flight | The queue's code | Library |
+| --- | ---: | ---: | --- |
+| Echo over a socket | 1 | 36 µs | 53 µs with aiohttp |
+| Echo over a socket | 32 | 18 µs | 23 µs with aiohttp |
+| Parse and encode | 1 | 2.5 µs | 11.1 µs with `websockets` |
+| Parse and encode | 32 | 2.0 µs | 10.0 µs with `websockets` |
+
+The difference matters to a client that sends one operation in each frame. A client that puts many
+operations into each frame, as `QueueClient` does under load, would hardly notice.
 """
 
 from __future__ import annotations

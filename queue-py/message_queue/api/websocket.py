@@ -6,7 +6,7 @@ outgoing message through a coroutine. Here, a frame is handled in the callback t
 bytes, and output is written directly to the transport.
 
 `python queue-py/bench/websocket_cost.py` compares the server's CPU time per message with aiohttp's,
-and with the I/O-free protocol of `websockets`. `docs/speed.md` has the results.
+and with the I/O-free protocol of `websockets`. That script's docstring has the results.
 Frames are unmasked by the C extension of the `websockets` package.
 
 `FrameReader` parses frames without doing I/O. `WebSocket` takes over the transport of an HTTP
