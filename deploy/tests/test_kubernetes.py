@@ -4,6 +4,8 @@ The tests share one installation and must run in order. They never use an existi
 
 * `kubernetes/with_cluster.sh` provides a private one, and sets KUBERNETES_TESTS=stand-in.
 * With KUBERNETES_TESTS=kind, the tests create a kind cluster and delete it afterward.
+
+One rolling update has 30,000 locks, 300,000 messages, 360,000 cache keys and 100,000 secrets.
 """
 
 import base64

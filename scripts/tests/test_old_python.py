@@ -1,4 +1,9 @@
-"""The scripts and the exported labs get a supported Python on a machine that lacks one."""
+"""The scripts and the exported labs get a supported Python on a machine that lacks one.
+
+The scripts are tested from real Python 3.8 and 3.10, in bash and PowerShell 7. They use the real
+uv, which downloads a local Python from loopback. uv's download from the internet is not tested, and
+neither are the installation commands that the scripts print.
+"""
 
 import re
 import shutil

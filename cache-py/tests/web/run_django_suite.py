@@ -2,6 +2,11 @@
 
 The tests are not part of Django's wheel. Pass the `tests` directory of an unpacked source
 distribution of the installed Django version.
+
+Unpack that distribution outside this repository. The tests run against `ClientCache` with and
+without `capacity`. The backends ignore `MAX_ENTRIES` and `CULL_FREQUENCY`, so `test_cull`,
+`test_zero_cull` and `test_cull_delete_when_store_empty` are skipped, as they are for Django's Redis
+backend.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Tests of the SQS API with boto3 and Celery, on three real nodes."""
+"""Tests of the SQS API with boto3 and Celery, on three real nodes.
+
+kombu's own tests run outside CI, from the source distribution of kombu 5.7.0. To repeat that run,
+start three nodes, set `SQS_HOST` and `SQS_PORT`, and run `t/integration/test_sqs.py`. Both cases of
+`test_ack_invalid_receipt_with_backoff` do not apply, because they expect the 404 that the GoAws
+emulator returns for a repeated delete.
+"""
 
 from __future__ import annotations
 

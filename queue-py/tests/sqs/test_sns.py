@@ -1,4 +1,18 @@
-"""Tests of the SNS API with boto3 and with Celery's broadcast, on three real nodes."""
+"""Tests of the SNS API with boto3 and with Celery's broadcast, on three real nodes.
+
+moto's own SNS tests run outside CI. To repeat that run, prepare moto as test_sqs_parity.py
+describes, and run `test_publishing.py`, `test_publish_batch.py`, `test_subscriptions.py` and
+`test_topics.py`. Deselect `test_publish_sms` and `test_publish_to_http`. Of the others, 43 fail:
+
+* 17 need HTTP, email or SMS, or confirm a subscription.
+* 9 expect another error text or code, for example for a malformed ARN.
+* 6 need IAM, regions or AWS Config.
+* 4 expect filters to round numbers.
+* 2 subscribe a queue that does not exist.
+* 1 expects the topic to report a KMS key.
+* 4 expect a limit of 256 KiB, a numeric page token, moto's default `DeliveryPolicy`, or that an
+  invalid batch ID is accepted.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,30 @@
-"""Tests of SQS's rules for sizes, addresses, IDs, handles and the life cycle of queues."""
+"""Tests of SQS's rules for sizes, addresses, IDs, handles and the life cycle of queues.
+
+moto's own tests run outside CI, from the source distribution of moto 5.2.7. To repeat that run
+against one node:
+
+1. Set `TEST_SERVER_MODE=true`, `TEST_SERVER_MODE_ENDPOINT` and `MOTO_CALL_RESET_API=false`.
+2. Change `DEFAULT_ACCOUNT_ID`, and the account from `get_caller_identity`, to `000000000000`.
+3. Replace `localhost:5000` with the node's address.
+4. Add a fixture that deletes all topics and queues after each test.
+5. Run `test_sqs.py` and `test_sqs_message_attributes.py`.
+
+These tests of moto fail. Their names are given without the prefix `test_`.
+
+* `permissions`, `add_permission_errors`, `remove_permission_errors`: There is no IAM.
+* `create_queues_in_multiple_region`: There are no regions.
+* `change_message_visibility_on_old_message`, its `batch_` variant, and
+  `delete_message_using_old_receipt_handle`: An old receipt handle cannot affect a later delivery.
+* `create_queue_kms`: A queue does not report a key that it does not use.
+* `purge_queue_twice_raises_purge_in_progress`: A purge is already complete when its response is
+  sent.
+* `create_queue_with_different_attributes_fail`, `message_retention_period`,
+  `message_delay_is_more_than_15_minutes`: They send values that the SQS API model does not allow:
+  `FifoQueue=tru`, a retention of 1 second, and a deduplication ID for a standard queue.
+* `get_queue_attributes`: It compares the whitespace in the JSON of `RedrivePolicy`.
+* `fifo_send_message_when_same_group_id_is_in_dlq`: It expects a dead letter without waiting, so it
+  passes only in some runs.
+"""
 
 from __future__ import annotations
 
