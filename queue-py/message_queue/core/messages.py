@@ -21,6 +21,8 @@ The core uses these terms:
 * dedupe mark: The stored record of a `dedupe_id`.
 * held: A put is held from the time that it is stored until it is acked.
 * seal: The state with which a new leader starts its epoch. It closes all earlier epochs.
+* lineage: A random number chosen when a partition is bootstrapped. Replicas of different lineages
+  never merge their data, and report the event `origin_conflict`.
 * ring: The versioned list of members. An integer field named `ring` holds a version number.
 * joint quorum: The phase of a partition's move in which both its old and its new replicas decide.
 

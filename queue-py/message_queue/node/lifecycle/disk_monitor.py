@@ -1,4 +1,7 @@
-"""Observation of the local disk, for the replication core and for operators."""
+"""Observation of the local disk, for the replication core and for operators.
+
+A disk is *stalled* if a write or a read has taken 1 s. Its node then hands over its partitions.
+"""
 
 from __future__ import annotations
 
