@@ -3,6 +3,10 @@
 A story is a scenario with captions, defined in a service's tests/scenarios/stories.json and run on
 the real protocol code. Without a name, the command lists the stories. The name `all` selects every
 story. In place of a name, you can pass a file that the playground has saved.
+
+The HTML page shows the function that decided each step. A heuristic selects that function, so the
+menu above the code lists all other functions of the step. For the cache, the page adds the rows of
+the transition tables.
 """
 
 from __future__ import annotations
