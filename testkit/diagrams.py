@@ -5,6 +5,9 @@ parts to draw. Each caption of the story starts a part. To add a diagram, write 
 run this command.
 
 After a redraw, check the text around each changed diagram.
+
+The documentation site loads Mermaid from the internet. Without a connection, it shows the diagrams
+as text.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Clients and their commands load no server code, because that can triple their startup time."""
+"""Clients and their commands load no server code, because that can triple their startup time.
+
+They load only the value types that they share with a node. A command that needs more, such as
+`doctor`, imports it inside its function.
+"""
 
 import json
 import os

@@ -1,6 +1,9 @@
 """The worked examples of the design pages agree with the code, the lessons and the stories.
 
 Each test computes the facts of an example, and leaves the wording around them free.
+
+Each DESIGN.md first explains the topics of a course with these examples. After the mark "Students
+can stop here", it has the decisions that span modules, and a map of the code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The check that no log contains a traceback or a secret."""
+"""The check that no log contains a traceback or a secret.
+
+Celery's own tracebacks are allowed during a failure of the queue, and in the steps that begin
+within 20 s of it.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,13 @@
 """The procedures of the manuals, the faults between them, and the drills for the alerts.
 
+Every alert must fire in a drill or an upgrade, from the nodes' real metrics. For a rule that waits
+for a minute or more, a shortened copy may fire instead. These alerts are exempt:
+
+* `CacheStoreFails` needs an external store, so only deploy/alerts_test.yml tests it.
+* `LockManagerWaitersStalled`, `MessageQueueStalled` and `CacheEvictsForDiskSpace` have no drill.
+  The services' own tests check their metrics.
+* `SecureStorePeerDirectoryUnusable` has no drill either.
+
 Modules:
     upgrades, missed_writes: Upgrade from the last release, and restart nodes with preloaded data.
     lock, queue, cache, store_nodes: Add, remove, replace, move and promote nodes. Recover from a
