@@ -3,7 +3,9 @@
 Use `CacheNode` to run a node inside your program, or `CacheClient` to use a running cluster over
 HTTP. `mesi_cache.blocking` has the same classes for programs without asyncio.
 
-To study the protocol, read DESIGN.md and then `core/machine.py`.
+To study the protocol, read DESIGN.md and then `core/machine.py`. `Member.start` in `node/member.py`
+shows the order of a start, for both standalone and embedded nodes. `memoize/computations.py`
+explains how each memoized result is computed once for the whole cluster.
 """
 
 from __future__ import annotations

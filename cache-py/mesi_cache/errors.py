@@ -108,7 +108,10 @@ class UnreadableValue(CacheError):
 
 
 class ValueTooLarge(CacheError, ValueError):
-    """A value exceeds the node's `max_body_bytes`, and was not written."""
+    """A value exceeds the node's `max_body_bytes`, and was not written.
+
+    Binary and serialized values are stored as base64, so the default of 1 MiB allows about 750 KiB.
+    """
 
 
 class ListingUnsupportedError(CacheError):

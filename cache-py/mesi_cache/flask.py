@@ -7,7 +7,10 @@ Example:
     cache = flask_caching.Cache(app)
 
 Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are accepted for reading.
-The notes of `mesi_cache.django` on warnings, `add`, `incr` and `clear` apply here too.
+The notes of `mesi_cache.django` on warnings, outages, `add`, `incr` and `clear` apply here too.
+
+During an outage with `ignore_exceptions`, `set` and `clear` return False, `inc` and `dec` return
+None, and `delete_many` reports its keys as failed.
 """
 
 from __future__ import annotations
@@ -100,7 +103,12 @@ class _Backend(BaseCache):
         return [key for key in keys if key in absent_keys]
 
     def clear(self) -> bool:
-        """Delete all keys that have this backend's `CACHE_KEY_PREFIX`."""
+        """Delete all keys that have this backend's `CACHE_KEY_PREFIX`.
+
+        With the prefix `shop`, that includes the keys of `shop2`, and with an empty prefix it
+        includes Django's, so this method logs a warning. End the prefix with a colon to avoid that.
+        A changed prefix starts with no values.
+        """
         return self._web_cache.clear() is not None
 
 

@@ -26,7 +26,7 @@ IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
     "schema": {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[!-~ ]+$",
                "examples": ["visit-1"]},
     "description": "1 to 256 visible ASCII characters that make the request safe to retry on any "
-                   "node for one hour",
+                   "node for one hour. A 409 response is replayed too, but a 503 is not.",
 }  # fmt: skip
 WRITE_ID_PATTERN = "([0-9A-Za-z]{16,32})-([0-9]{1,18})"
 MAX_TTL_MS = 10 * 365 * 86_400_000

@@ -48,8 +48,10 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     """An asyncio client for a running cache cluster.
 
     The client connects on first use. It retries a failed request on the other nodes until
-    `timeout`. A write is never applied twice. If its response is lost and the cluster keeps no
-    backups, the write is retried only if it has an idempotency key.
+    `timeout`. A write is never applied twice. If its response is lost, the client cancels the write
+    through another node, and repeats it unless it was applied. That needs a cluster with backups.
+    Without them, the client repeats only a write with an `idempotency_key`, and otherwise raises
+    `CacheUnavailable` with `definite` set to False.
 
     Every method can raise `CacheUnavailable` if no node can serve the request, `Untrusted` or
     `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
@@ -78,6 +80,8 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     * A node adds up the delays beyond 100 ms for each combination of token and client address. If
       they exceed 3 s plus 5% of the elapsed time, those clients get no copies from it for about a
       minute. Behind a proxy, all clients have the proxy's address.
+
+    `mesi_cache.client.near_cache` lists the delays of writes, and why a client may get no copies.
 
     Example:
         async with CacheClient("127.0.0.1:8000,127.0.0.1:8001") as cache:

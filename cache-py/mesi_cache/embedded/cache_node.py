@@ -68,11 +68,37 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
     Every method that accesses a key can raise `CacheUnavailable`, within 5 s, if the key's home
     does not respond. An invalid key or value raises `TypeError` or `ValueError`.
 
-    Processes that share a list of addresses must use the same `data_dir`. A node that is started
-    with another directory does not serve outdated values, but it may lose its keys. Root gives the
-    files that it creates to the owner of the directory. A process that cannot open an address logs
-    the file's name and tries the others. If its user has access to none of them, it raises an error
-    that is both a `ConfigError` and a `CacheError`.
+    Processes that share a list of addresses each claim a free one, and share the work of serving
+    the unclaimed ones. During a reload, such as gunicorn's SIGHUP, new workers and their requests
+    wait for about two seconds.
+
+    A process that serves an unclaimed address counts as two nodes: it has two votes, and holds both
+    copies of some keys. If it stalls, for example in a long call into C code, those keys are
+    unavailable to the other processes until it continues or exits. With three or four addresses,
+    all keys are. A crash does not have this effect. A process that serves an unclaimed address logs
+    a warning, and `GET /members` lists it under `warnings`.
+
+    These processes must use the same `data_dir`. The default is relative to the working directory,
+    so pass an absolute path if they start from different directories, as a cron job may. A node
+    that is started with another directory does not serve outdated values, but it may lose its keys.
+
+    Run all processes as the same user or as root. Root gives the files that it creates to the owner
+    of the directory. A process that cannot open an address logs the file's name and tries the
+    others. If its user has access to none of them, it raises an error that is both a `ConfigError`
+    and a `CacheError`.
+
+    If the list changes, the keys move to their new homes, provided that it keeps an address that is
+    already a member. To replace all addresses:
+
+    1. Start the program with the new addresses and one of the old ones, and keep it running. A
+       worker on a new address raises `CacheUnavailable` until it has joined, so add one address at
+       a time if the program is serving requests.
+    2. Wait until `GET /members` lists exactly these addresses and `change` is null.
+    3. Remove the old address from the list.
+
+    A list that keeps no member starts an empty cache, and logs a warning that names the directories
+    of the old addresses. Delete them, because they would serve outdated values if you returned to
+    the old list. The node cannot do that itself, because they may belong to another program.
 
     If the data directory is deleted, the node restarts within a few seconds. If only some files are
     deleted, it may refuse to restart. Calls then raise `CacheUnavailable`, whose message names the

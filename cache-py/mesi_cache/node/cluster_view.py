@@ -3,6 +3,9 @@
 This module is idle while no dashboard is open. A node with an open dashboard sends `Watch` to the
 other members once per second. Each of them then reports its line changes four times per second in
 an `Activity` message. A report contains only the net change of each line, and has a limited size.
+
+`GET /events` always streams the state changes of this node's lines and peer connections. It sends
+the cluster-wide `lines` and `nodes` events only if its `kinds` parameter lists them.
 """
 
 from __future__ import annotations

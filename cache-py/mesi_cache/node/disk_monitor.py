@@ -1,4 +1,8 @@
-"""The supervision of this member's disk. `core/replication/disk_health.py` has the rules."""
+"""The supervision of this member's disk. `core/replication/disk_health.py` has the rules.
+
+A node measures the speed of the disk of `--data_dir` only. A hung disk that holds nothing but the
+file of `--store=sqlite:PATH` causes no failover.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 A restarted node waits for one client lease, because clients may still hold copies. The node stores
 `has_lent` before its first session and clears it at a clean shutdown, so clusters without near
 caches do not wait. A node whose directory was replaced always waits.
+
+One case escapes that wait. If a node restarts within 0.8 s from a directory without `has_lent`, and
+no member detects the replacement, a client that is cut off can serve its old copies for the rest of
+that time.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ records to the store and deletes the old log segments. The only disk I/O on the 
 two unsynced writes in `append`, to the log and to `progress.bin`.
 
 A home rejects new writes once `MAX_UNSAVED_KEYS` keys are unsaved or pending at an origin.
+
+After a power failure with `--fsync=interval`, a cache can serve a value that its home has lost
+until the copy's lease expires. `--write_policy=back_unsafe` can lose acknowledged writes and their
+idempotency keys when a node is merely killed, so it is not the default.
 """
 
 from __future__ import annotations

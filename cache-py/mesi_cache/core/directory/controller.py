@@ -8,6 +8,8 @@ the home could deadlock by waiting for an owner whose messages are stuck in the 
 new state and the actions. If other nodes hold conflicting copies, the home revokes them and waits
 until each holder has acknowledged or its lease has expired. It then classifies the request again.
 
+The home keeps cached values in memory, so its memory use grows with what the cluster caches.
+
 A restarted home grants nothing until the longest lease of its previous epochs has expired, or every
 member has acknowledged its `Recall`. The acknowledgments usually take milliseconds.
 

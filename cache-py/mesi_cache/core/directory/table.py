@@ -13,7 +13,8 @@ The states are:
     BUSY_FETCH  Waiting until the owner has acknowledged or its lease has expired.
 
 A request that conflicts with existing copies first revokes them in a busy state. `RESUME` then
-classifies it again in the resulting stable state, which keeps the table small.
+classifies it again in the resulting stable state. Compare-and-set, delete, increment and expiry
+therefore need no states of their own, which keeps the table small.
 """
 
 from enum import StrEnum
