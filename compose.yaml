@@ -144,6 +144,8 @@ services:
       SECURE_STORE_WITNESS_TLS_KEY: /secrets/server.key
     volumes: ["witness:/data", "store-secrets:/secrets:ro"]
 
+  # Prometheus and Grafana run as their own users, and read their configuration from deploy/. If the
+  # repository was cloned with a umask such as 077, run `chmod -R a+rX deploy` first.
   prometheus:
     profiles: [monitoring]
     image: docker.io/prom/prometheus:v3.5.0

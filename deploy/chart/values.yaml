@@ -51,9 +51,13 @@ lock:
   enabled: true
   # From 3 to 5. Pods 0 to 2 bootstrap the cluster, and the others join it.
   replicas: 3
-  # After removing members, set this to the new value of `replicas`, to confirm the reduction.
+  # After removing members, set this to the new value of `replicas`, to confirm the reduction. If
+  # you bypass this check and the admission policy, no data is lost, but the service can be
+  # unavailable until you raise `replicas` again.
   shrinkTo: 0
   # The size of each pod's volume. Sizes and memory limits are whole numbers of Mi, Gi or Ti.
+  # Kubernetes does not let a StatefulSet change this. To enlarge the volumes, enlarge the claims,
+  # delete the StatefulSet with --cascade=orphan, and then upgrade with the new size.
   storage: 2Gi
   # The lock manager has no memory limit of its own, and needs more memory for more locks.
   resources:
@@ -61,8 +65,19 @@ lock:
     limits: {memory: 1Gi}
   # More flags for `serve`, such as "--log_format=json". They override the chart's own flags.
   extraArgs: []
-  # The names of your own Secrets, in place of the generated ones.
+  # The name of your own Secret, in place of the generated RELEASE-SERVICE-tls. It has the keys
+  # tls.crt, tls.key and ca.crt. The certificate is for server and client authentication, with the
+  # names RELEASE-SERVICE and *.RELEASE-SERVICE-pods.NAMESPACE.svc.cluster.local. A generated one
+  # lasts ten years, and its CA's key is discarded.
   existingTlsSecret: ""
+  # The name of your own Secret, in place of the generated RELEASE-SERVICE-credentials. It has:
+  #   tokens.json             The hashes of the tokens, as `token create` writes them. The store has
+  #                           its own format, which secure-app-py/docs/operating.md describes.
+  #   monitor.token           A token with the `read` right, or without roles in the store.
+  #                           Terminating pods and Prometheus use it.
+  #   admin.token, app.token  Optional tokens for `kubectl exec` and for applications.
+  #   cluster.secret          The output of `openssl rand -base64 32`. The store has master.key
+  #                           instead, with the same kind of content.
   existingCredentialsSecret: ""
 
 queue:
@@ -81,7 +96,8 @@ queue:
 
 cache:
   enabled: true
-  # From 3 to 15.
+  # From 3 to 15. The cache pauses briefly for each pod that joins, so `memoize` may call a function
+  # without the cache and log a warning.
   replicas: 3
   shrinkTo: 0
   storage: 2Gi
@@ -114,5 +130,6 @@ store:
       requests: {cpu: 10m, memory: 64Mi}
       limits: {memory: 256Mi}
     extraArgs: []
-    # Set this if, and only if, the store has an `existingTlsSecret`.
+    # This replaces RELEASE-witness-tls. Set it if, and only if, the store has an
+    # `existingTlsSecret`.
     existingTlsSecret: ""

@@ -2,7 +2,7 @@
 
 `dev` calls this module in a container. The repository's `compose.yaml` runs it as a program:
 
-    python -m secure_store.cli.cluster.dev_credentials SECRETS_DIRECTORY CLIENT_DIRECTORY NODE...
+    python -m secure_store.cli.dev_credentials SECRETS_DIRECTORY CLIENT_DIRECTORY NODE...
 
 The first directory receives the nodes' files. The second receives `server.crt` and `admin.token`,
 which any user can read, because applications mount that directory under their own user IDs. Each
