@@ -15,6 +15,9 @@ returning node's rows once. These rules avoid other passes over the data:
 
 If the other members have begun to create new backups, they must delete those again. That work waits
 until the returning member has its keys, unless they need the space.
+
+When a member shuts down, its backups take over before it exits. The others wait up to 5 s for it to
+return before they create new backups.
 """
 
 from __future__ import annotations

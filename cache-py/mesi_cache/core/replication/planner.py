@@ -3,9 +3,6 @@
 `view.py` defines the terms. A proposal may be chosen long after it was made, so each rule relies
 for safety only on facts that stay true for as long as the current view lasts.
 
-When a member shuts down, its backups take over before it exits. The others wait up to 5 s for it to
-return before they create new backups.
-
 The last holder of a key is never replaced, because an earlier holder may have an overwritten value.
 If a view makes a damaged member the only holder, that member exits. If both holders fail in the
 same view, as in a restart of the whole cluster, the first in this ranking keeps the key:
