@@ -73,6 +73,11 @@ def put_approle(
     its default.
 
     Your token needs `admin` on approles/NAME, and every permission that the AppRole's roles grant.
+
+    An AppRole may have 60,000 valid tokens, including their children. From 80% of that limit,
+    /readyz has a warning, and the log names the AppRole once per hour. At the limit, the oldest of
+    Vault's batch tokens is revoked to make room, if it is at least an hour old. Otherwise a login
+    gets 507. To recover, lower --token_ttl and run `token revoke approle:NAME`.
     """
 
     async def replace(client: SecureClient) -> tuple[Mapping[str, Any], Mapping[str, Any]]:

@@ -66,6 +66,11 @@ def login_command(
     """Log in with an AppRole or a JWT, and print the new token.
 
     A successful login replaces the --out file atomically, and a failed one leaves it unchanged.
+
+    After 20 failed AppRole logins within 10 seconds, further failures from that address get 429.
+    A valid secret ID is still accepted. If those failures had one role ID, each login with it from
+    that address also waits 1 s, which limits guessing. Choose a custom secret ID at random. Failed
+    JWT logins are not rate-limited, because a signature cannot be guessed.
     """
     if jwt_file is not None:
         if role_id or secret_id_file:

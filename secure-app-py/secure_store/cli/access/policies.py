@@ -83,9 +83,32 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
     denies `destroy` prevents that for each `delete` rule whose whole pattern it covers, even from
     another role of the same token. A rule that denies `delete` always denies `destroy` too.
 
-    The command warns about rules without effect and about access that grows. This check reports at
-    most 20 findings for a role, and compares at most 250,000 pairs of rules. It compares two roles
-    only if a token has both at that time.
+    The command prints the following warnings, but still applies the change.
+
+    "an allow rule never takes a verb away": A narrower allow rule repeats some verbs of a wider
+    one, and omits others. Add the deny rule that the warning names. If the verbs are meant to be
+    allowed, add them to the narrower rule.
+
+    "a more specific allow rule wins": For example, app/* is allowed and +/prod/* is denied, so
+    app/prod/db is allowed. The two rules can also be in different roles of one token. Add the deny
+    rule that the warning names. To keep the exception, allow its pattern in the role that denies.
+
+    "has no effect": A rule is a duplicate, adds nothing to a wider rule, or loses to a deny rule
+    with the same pattern. Remove the rule.
+
+    "now allows more than before": If that is not intended, put the previous rules back. An empty
+    list of rules grants nothing.
+
+    "has stopped denying": A deny rule or its whole role was removed, so a token's other roles
+    decide. If that is not intended, put the rule back.
+
+    The check reports at most 20 findings for a role, and compares at most 250,000 pairs of rules.
+    It compares two roles only if a token has both at that time.
+
+    The nodes log these warnings as `policy_warning`, also for --policies_file. A node does not
+    store that file, so it cannot warn about access that has grown through an edit while it was
+    stopped. The audit action `policies_file` records a fingerprint of each role at each start and
+    after each change.
     """
     _validate(role, check_role_name)
     rules = msgspec.to_builtins(_read_rules(file, role, require_role=True))
@@ -102,6 +125,9 @@ def delete_policy(connection: ConnectionOptions, role: str) -> int:
     """Delete the policy that `policy put` has stored.
 
     The role then has its rules from the policies file or its built-in rules, or no longer exists.
+    That can widen access: the built-in rules of `user` read every key. The warnings are those of
+    `policy put`.
+
     Exit code 3 means that the replica is unreachable and will apply this when it reconnects.
     """
     _validate(role, check_role_name)

@@ -114,7 +114,8 @@ def create_child(
 ) -> None:
     """Create a child of your own token, for example for one job.
 
-    Unlike `token create`, this needs no permission. The output is the same.
+    Unlike `token create`, this needs no permission. The output is the same. Without `admin` on
+    `tokens`, the child of a token that never expires lasts at most 24 hours.
 
     Any token may create children and revoke them, unless a rule denies it `admin` on `tokens`. In
     Vault's API, as in Vault itself, revoking another token always needs that permission.
@@ -156,7 +157,7 @@ def renew_self(connection: ConnectionOptions, ttl: timedelta | None) -> None:
 
     The token expires no later than its parent, and no later than its --max_ttl after its creation.
     It expires no earlier than any of its children. If the token has no --max_ttl, each renewal
-    grants at most its original lifetime.
+    grants at most its original lifetime, and it can be renewed for as long as its parent is valid.
     """
     expires_ms = run_admin_request(connection, lambda client: client.renew_self(ttl=ttl))
     echo(f"expires {format_time(expires_ms)}")
@@ -227,6 +228,8 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> None:
 def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
     """Revoke a token and all of its descendants.
 
+    This also ends their open streams and rejects their waiting requests.
+
     If ACCESSOR names a static token, such as file:ops or demo:admin, only its descendants are
     revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
     jwt:MOUNT/NAME does the same for a JWT role, with NAME in lowercase.
@@ -292,6 +295,21 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
 
     This command generates a random token, adds its SHA-256 hash to FILE and prints the token once.
     FILE is created if it does not exist. Pass it to the nodes with --tokens_file.
+
+    The file is not replicated, and the nodes warn if their files differ. A node reloads it within
+    two seconds, or immediately on SIGHUP. If the file is unusable, the node keeps the previous
+    contents, logs an error and warns in /readyz. The audit action `tokens_file` records a
+    fingerprint of each token at each start and after each change.
+
+    A static token's current roles limit all of its descendants. That includes the logins with
+    AppRoles and secret IDs that the token or a descendant has created. A role that does not exist
+    neither grants nor denies anything. The nodes log such roles, and warn in /readyz if the tokens
+    file names one.
+
+    Removing a token from the file does not revoke its descendants. Its last roles keep limiting
+    them, also across restarts and failovers. If the nodes last loaded different roles, both sets
+    can apply. A restore can lose that limit, unless the token is still in the file. To change the
+    limit, add a token with the same name again, which takes over the old one's descendants.
     """
     # The subcommands that contact a node start faster without its configuration and storage.
     from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file

@@ -3,6 +3,9 @@
 Logins and the children of ordinary tokens count toward the quota of their *owner*, which is an
 AppRole, a JWT role or a token. One owner cannot fill the token table, and all owners together still
 leave room for an administrator's tokens.
+
+Expired and used-up tokens do not count. From 80% of a limit, `/readyz` has a warning, and the log
+names the owner once per hour.
 """
 
 from __future__ import annotations
