@@ -1,7 +1,8 @@
 """Sends the same seeded calls to a real Vault and to the store, and compares the responses.
 
 The test is skipped unless `vault` or `bao` is installed. Set `VAULT_SEEDS` to run more seeds.
-`normalize` removes only the differences that docs/coming-from-vault.md lists.
+`normalize` removes only the differences that are listed in docs/coming-from-vault.md or in the
+docstrings of `secure_store.vault`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Sends the same settings and JWTs to a real Vault and to the store, and compares the responses.
 
 Each case configures a new mount, writes a role and logs in. The tables group the cases by their
-outcomes in Vault and in the store. docs/coming-from-vault.md lists every difference that they or
-`normalize` allow. The Kubernetes cases use a real API server, because Vault needs its TokenReview.
+outcomes in Vault and in the store. Every difference that they or `normalize` allow is listed in
+docs/coming-from-vault.md or in the docstring of `secure_store.vault`. The Kubernetes cases use a
+real API server, because Vault needs its TokenReview.
 """
 
 from __future__ import annotations
