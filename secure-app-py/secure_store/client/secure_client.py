@@ -41,7 +41,9 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
     The client finds the primary and follows it after a failover. If it cannot reach the primary, it
     has the replica forward its requests. Each write carries an idempotency key, so it can be
-    retried until its outcome is known and takes effect only once.
+    retried until its outcome is known and takes effect only once. An idempotency key is valid only
+    with the same token, so use `expected_version` to repeat a write across logins. Calls that
+    create a token or a secret ID are not retried if their outcome is unknown, except for logins.
 
     The token is sent only to nodes whose certificate has been verified. It never appears in logs,
     errors or `repr`.
@@ -65,6 +67,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         persist_s: The earlier name of `timeout`.
         read_from: Which node serves reads. With `"prefer_primary"`, the replica serves keys while
             the primary is unavailable, unless it may lack data that this client has already seen.
+            Such a read can only miss other clients' writes that were acknowledged as `degraded`.
             With `"primary"`, reads fail without the primary. They are linearizable, unless the pair
             has no witness and a replaced primary has not reached the new one yet. With `"any"`, the
             replica may always serve them.

@@ -2,10 +2,33 @@
 
 from __future__ import annotations
 
-OVERVIEW = (
-    "A replicated key-value store for secrets. To send requests from this page, first enter a "
-    "token under **Authentication**. Requests change the store's real data."
-)
+OVERVIEW = """\
+A replicated key-value store for secrets. To send requests from this page, first enter a token under
+**Authentication**. Requests change the store's real data.
+
+**Choosing a node.** Both nodes serve reads. The replica responds to a write with 421, whose
+`primary` field contains the primary's URL. These request headers change that:
+
+* `X-Forward: true`: The replica forwards the request to the primary instead of responding with 421.
+  The response has `X-Forwarded-To`. This is the default with `--behind_nat`, except for routes that
+  concern one node, such as `/status` and `/admin/rotate`.
+* `X-Read-From: primary`: The replica responds to reads and watches with 421. A watch ends if its
+  node stops being the primary.
+* `X-Read-From: any`: A primary that has lost its lease still serves the read, which may be stale.
+* `X-Existing-Cluster: true`: A new, empty node responds with 503 instead of starting a cluster of
+  its own.
+
+The response to a request with a valid token has the other node's URL in the header `X-Peer-Url`, if
+there is another node.
+
+**Errors.** The checks run in this order: 401, 400, 403, 421. A node that has no data yet, or whose
+data may be outdated, responds with 503 and a `reason`.
+
+A replica without a link to its primary may have missed a login or a renewal. If an `sst_` token
+seems invalid, that replica responds with 421 instead of 401 or 429, or with 503 if it would forward
+the request. Its audit entry has the detail `this replica cannot validate the token`. Routes about
+the node itself, such as `/status`, still reject the token.
+"""
 
 # What each operation does, by the name of its handler.
 OPERATIONS = {
@@ -15,7 +38,12 @@ OPERATIONS = {
     ),
     "set_value": (
         "Stores a new version of a key. The `ETag` header contains its number. Send an "
-        "`Idempotency-Key` header to make retries safe. Needs `write` on the key."
+        '`Idempotency-Key` header to make retries safe. The headers `If-Match: "3"` and '
+        "`If-None-Match: *` work like `expected_version`, but fail with 412. A proxy that "
+        'compresses responses turns the `ETag` into a weak one (`W/"3"`), which `If-Match` never '
+        "matches, so use `expected_version` behind such a proxy. A key must not contain a `..` "
+        "segment. Avoid keys with an empty or `.` segment, such as `/app/db`, because Vault's "
+        "clients can neither list nor read them. Needs `write` on the key."
     ),
     "delete": (
         "Marks the current version as deleted, so that `POST /undelete` can restore it. Needs "
@@ -44,11 +72,12 @@ OPERATIONS = {
     "watch": (
         "Streams `set`, `delete`, `undelete` and `destroy` as server-sent events, for the keys "
         "that the caller may read. Reconnect with `Last-Event-ID` to resume, and treat event IDs "
-        "as opaque. A `lost` event means that changes were missed, or that the caller's "
-        "permissions have changed. A `lost` event with a `key` and a `version` replaces a `set` "
-        "whose version is deleted, destroyed, expired or no longer retained when the event is "
-        'sent. The `set` event of a Terraform state over 1 MiB has `"too_large":true` and a null '
-        "`value`, so fetch that value with `GET /get`."
+        "as opaque. The stream ends with `end` when the token expires or is revoked. A `lost` "
+        "event means that the missed changes are no longer available, or that the caller's `read` "
+        "rules for the prefix have changed. A `lost` event with a `key` and a `version` concerns "
+        "only that key. It replaces a `set` whose version is deleted, destroyed, expired or no "
+        "longer retained when the event is sent. The `set` event of a Terraform state over 1 MiB "
+        'has `"too_large":true` and a null `value`, so fetch that value with `GET /get`.'
     ),
     "read_audit": (
         "Returns entries from the audit log of this node or its peer. Needs `audit` on `audit`."
