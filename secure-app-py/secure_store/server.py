@@ -2,6 +2,11 @@
 
 The node serves until it receives SIGTERM or Ctrl-C, and then stops within five seconds. To repair a
 damaged database or to save a deleted one, it stops and starts again within the same process.
+
+A background task that raises either halts the node or is restarted. Replication and the reloading
+of tokens and policies halt it, because the node would otherwise serve stale data or accept a
+removed token. Expiry, certificate reloading, the clock and the dashboard's feeds log the error and
+restart with backoff, because a delay there is better than an outage.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ in that order. Everything here runs on the event loop.
 A record is *decided* when it is durable on enough nodes to be acknowledged and read. The *head
 view* also includes undecided records, and is used to plan new writes. A `link` is the number of a
 peer connection.
+
+If planning fails, the error is sent only after the earlier records are decided, so no response
+reveals an undecided write.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@ expired values. Its purpose is to remove the data from disk.
 The expiry index returns the oldest values first, so the cost of a pass is proportional to the work
 it does. Passes and their records are limited in size, so client writes are not delayed when many
 values expire at once.
+
+While the replica is unreachable, expiry runs only if the primary is already continuing alone. The
+keys themselves remain, so that version numbers are never reused.
+
+Expiry times are stored in cluster time, and responses convert them to Unix time. Each node keeps a
+recent reading of that clock in `clock.json`. Merely keeping the highest wall-clock reading would
+let one forward step expire every credential permanently.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ Each request goes through these steps:
 3. Run the handler, which validates (400), authorizes (403) and checks the node's role (421).
 4. Instead of responding with 421, forward the request if `forwarding.py` calls for that.
 5. Append the audit entry. For writes and denials, wait until it is durable.
+
+A read is answered in the event loop iteration that received it. Unusual requests reach the same
+handlers through aiohttp, which is slower.
 """
 
 from __future__ import annotations

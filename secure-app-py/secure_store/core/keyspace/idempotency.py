@@ -16,7 +16,8 @@ under either scope hash. Such a *legacy response* has neither an action nor a nu
 both scope hashes until the last legacy response that the node may have has expired.
 
 A batch writes only the last response of each session. Cached responses omit the value, because a
-retry contains it. The row index shows that an idempotency key is new without a query.
+retry contains it. They contain only an encrypted SHA-256 hash of the request. The row index shows
+that an idempotency key is new without a query.
 """
 
 from __future__ import annotations

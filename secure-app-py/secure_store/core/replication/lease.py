@@ -9,7 +9,9 @@ over. The primary must then observe two rules:
   failover.
 
 Acknowledged writes are safe whatever the clocks do, because they need the replica's disk or the
-witness's consent. The lease only keeps a replaced primary from serving outdated reads.
+witness's consent. The lease only keeps a replaced primary from serving outdated reads. If a
+clock stops, as when a machine is suspended, that primary may return stale values for up to 1.5 s
+after it resumes.
 
 A primary that is continuing alone cannot be replaced, so it needs no lease and survives the loss of
 the witness too.

@@ -2,6 +2,9 @@
 
 Only the writer (`storage/writer/writer.py`) modifies the database. Readers use their own
 connections.
+
+SQLite runs in WAL mode with `synchronous=FULL`. Concurrent writes share a commit and the messages
+to the peer. Reads use SQLite and a bounded cache, so memory use stays small with a million keys.
 """
 
 from __future__ import annotations

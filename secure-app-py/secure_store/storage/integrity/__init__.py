@@ -17,4 +17,35 @@ accepted_loss.py  rebuilding a directory without an intact copy
 salvage.py        copying the readable rows
 wal_frames.py     reading past a damaged frame
 ```
+
+## Limits of detection and recovery
+
+These rare cases limit the store's guarantees.
+
+Empty and reverted directories:
+
+* A new node without `--replica`, `--primary` or `--witness` serves as an empty store. Two kinds of
+  requests get 503 from it instead: those of a client that knows more than one node, and Terraform's
+  if the node has `--peer_cert`.
+* Without a witness, a node that starts with `--replica` and an empty data directory bootstraps a
+  new cluster if the other node does not respond within a second. It stops serving as soon as the
+  two meet, and the other node is unaffected. `--require_prepared_dir` prevents such a start.
+* An older copy of the database is detected through the file `commits` or the audit log. A node that
+  starts on a copy of its whole data directory serves nothing until it has compared it with the
+  other node. On a single node, only an audit log on another disk reveals an older directory.
+* If a primary is reverted to a snapshot that includes its audit log, and the pair has no witness,
+  neither node has a record of the writes that it had acknowledged alone.
+
+Damaged files and faulty disks:
+
+* A node that is killed after its database was deleted, and before it has saved it, loses the writes
+  that the other node lacks. It checks its files every 50 ms.
+* `commits` is synced once per second. If a power failure and damage hit the same node, it may not
+  notice that it has lost the writes of its last second.
+* The background scan reads through the operating system's cache, so it can miss damage to a block
+  until that block has left the cache. It does not read the audit log.
+* If a primary loses power and is replaced, its audit log may show the writes of its last 0.1 s with
+  the outcome `unknown`, although they were acknowledged.
+* Without a witness, a primary with a full or damaged disk still hands over to its replica. A sync
+  that hangs can freeze the whole process, however, and only a witness replaces a frozen primary.
 """
