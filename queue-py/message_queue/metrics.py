@@ -103,7 +103,10 @@ class Metrics:
         for name, (key, divisor) in _PER_QUEUE.items():
             values[name] = {stats["queue"]: stats[key] / divisor for stats in queues}
         histograms = format_histograms(PREFIX, {"stored": self.stored_ms})
-        return format_prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS) + histograms
+        plain_metrics = format_prometheus(
+            PREFIX, values, gauges=_GAUGES, labels=_LABELS, descriptions=_DESCRIPTIONS
+        )
+        return plain_metrics + histograms
 
 
 _STATES = ("ready", "in_flight", "delayed")
@@ -132,6 +135,19 @@ _GAUGES = frozenset(
         "pending",
     }
 )
+_DESCRIPTIONS = {
+    "depth": "the queue's messages in each state",
+    "arrivals": "messages stored in the queue",
+    "acks": "acks of the queue's messages",
+    "failures": "nacks and expired leases of the queue's messages",
+    "consumers": "consumers that wait for a message of the queue or hold one",
+    "oldest_age_seconds": "how long the queue's oldest message has been due. A producer's delay "
+    "does not count",
+    "stalled_seconds": "how long the queue has had ready messages but no ack. A failover resets "
+    "it. Delayed messages and dead letters without a consumer do not count",
+    "copies_dropped": "messages of a topic that never reached a subscribed queue. After a purge or "
+    "an unsubscribe, this includes pending messages that the filter would have skipped",
+}
 _LABELS = {
     "replication": ("event",),
     "latency_ms": ("of", "quantile"),

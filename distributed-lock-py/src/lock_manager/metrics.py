@@ -58,7 +58,10 @@ class Metrics:
         """Return the metrics in the Prometheus text format."""
         labels = {"latency_ms": ("of", "quantile"), "stalled_seconds": ("lock",)}
         histograms = format_histograms("lock", {"commit": self.commit_ms})
-        return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels) + histograms
+        plain_metrics = format_prometheus(
+            "lock", self.as_json(), gauges=GAUGES, labels=labels, descriptions=_DESCRIPTIONS
+        )
+        return plain_metrics + histograms
 
 
 GAUGES = (
@@ -74,4 +77,12 @@ GAUGES = (
     "stalled_seconds",
     "latency_ms",
 )
+_DESCRIPTIONS = {
+    "stalled_seconds": "how long clients have kept waiting behind the same holder, with gaps of up "
+    "to two minutes. The leader exports the five longest stalls of 15 s or more. Requests with a "
+    "value or a wait_ms of 24 hours are standbys and do not count, so give a candidate a value if "
+    "it campaigns with a limited wait. Unlimited waits of clients up to 0.6.0 look like standbys. "
+    "Requests with wait=0 do not count either, nor do callers that wait for another caller of "
+    "their own client",
+}
 PLAIN_METRICS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")

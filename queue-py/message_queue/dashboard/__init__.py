@@ -1,1 +1,17 @@
-"""Static files of the queue's dashboard. The files shared by all services are in nodekit."""
+"""The queue's dashboard, which every node serves at `/`.
+
+* The banner names up to three queues whose ready messages have had no ack for 30 seconds. Each
+  backlog shows its evident cause.
+* Each sector of the ring is a partition, drawn in the color of its leader. The partition's other
+  replicas are drawn further inside.
+* Open a queue, for example at `/#orders`, to read its messages and dead letters, send a message,
+  redrive or purge. A dead letter's row can redrive or delete that message alone, which needs
+  `admin` too. A browser cannot open a queue named `.` or `..`.
+* Below the queues, you can publish to topics and manage their subscriptions.
+* With 10,000 queues, the table is refreshed about every 20 seconds. A search is immediate.
+
+Lists show up to 100 entries, so search for the others. Point at a chart or touch it to read earlier
+values. Rates are averages over five seconds. A hidden tab pauses its updates.
+
+This package holds the static files. Those that all services share are in nodekit.
+"""
