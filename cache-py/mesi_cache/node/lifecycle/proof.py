@@ -41,6 +41,8 @@ class Wait(Enum):
         "instead of --peers. To add this node, stop it, move {config.data_dir} away, and start it "
         "with --join={peer_url} instead of --peers"
     )
+    # A node that has connected to any peer with the wrong list needs a new directory. If several
+    # such nodes have accepted writes, only one of them may keep its directory.
     OTHER_MEMBER_LIST = (
         "This node's member list differs from the one that {peer_url} has stored. Restart the node "
         "that is wrong with the cluster's original --peers, and if that is not enough, with a new "
