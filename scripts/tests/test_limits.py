@@ -213,7 +213,7 @@ def queue_limits() -> Limits:
 def cache_limits() -> Limits:
     idempotency_keys = cache("core.directory.idempotency.MAX_ENTRIES")
     return {
-        "Limits of the cache": {
+        "Keys, values and load on a cache node": {
             "body": [cache.default("max_body_bytes")],
             "A key": [cache("core.stored_form.MAX_KEY_BYTES")],
             "TTL": [cache.bound("api.schemas.Ttl")],
@@ -233,10 +233,24 @@ def cache_limits() -> Limits:
             "not accepted": [cache("storage.main_memory.MAX_UNSAVED_KEYS")],
             "Redis": [cache("core.stored_form.MAX_VALUE_BYTES")],
         },
+        "Near caches": {
+            "A client's": [
+                cache("core.near.borrower.MAX_BYTES"),
+                cache("serializers.MAX_VERIFIED_BYTES"),
+            ],
+            "encoded": [cache("core.near.messages.MAX_COPY_BYTES")],
+            "from one node": [
+                cache("core.near.lender.MAX_LOANS"),
+                cache("core.near.lender.MAX_COPIES"),
+            ],
+            "lends": [cache("core.near.lender.MAX_LOAN_BYTES")],
+            "clients": [cache("core.near.lender.MAX_SESSIONS")],
+        },
     }
 
 
 def store_limits() -> Limits:
+    quotas = "core.access.token_quotas"
     page_queries = ("ListQuery", "TokensQuery", "AuditQuery")
     responses = store("core.keyspace.idempotency.MAX_CACHED_RESPONSES")
     responses_per_s = responses * SECOND_MS // store("api.keys.operations.IDEMPOTENCY_TTL_MS")
@@ -266,8 +280,13 @@ def store_limits() -> Limits:
             ],
             "Idempotency-Key": [store.literal("api.keys.operations", r"0 < len\(key\) <= (\d+)")],
         },
+        "The number of tokens": {
+            "AppRole": [store(f"{quotas}.MAX_TOKENS_PER_LOGIN_ROLE")],
+            "Descendants": [store(f"{quotas}.MAX_TOKENS_PER_OWNER")],
+            "All tokens": [store(f"{quotas}.MAX_QUOTA_TOKENS"), store(f"{quotas}.MAX_TOKENS")],
+            "warning": [Fraction(store(f"{quotas}.WARNING_PERCENT"), 100)],
+        },
         "Tokens, roles and logins": {
-            "Valid tokens": [store("core.access.token_quotas.MAX_TOKENS")],
             "Invalid tokens": [
                 store("core.access.limiter.MAX_INVALID"),
                 store("core.access.limiter.WINDOW_MS"),
@@ -287,6 +306,22 @@ def store_limits() -> Limits:
             "Secret IDs": [store("api.credentials.approle_registry.MAX_SECRET_IDS")],
             "ancestors": [store("api.credentials.token_lifecycle.MAX_CEILINGS")],
             "comparison": [store("core.access.privilege_check.MAX_STEPS")],
+        },
+        "JWT login": {
+            "size": [store("api.jwt_login.verifier.MAX_JWT_CHARACTERS")],
+            "PEM": [store("api.jwt_login.keys.MAX_TRIED_KEYS")],
+            "RSA": [
+                store("api.jwt_login.keys.MIN_RSA_BITS"),
+                store("api.jwt_login.keys.MAX_RSA_BITS"),
+            ],
+            "bound_claims": [store("api.jwt_login.entries.MAX_BOUND_VALUES")],
+            "claim_mappings": [store("vault.jwt_roles.MAX_CLAIM_MAPPINGS")],
+            "mapped": [store("api.jwt_login.login.MAX_LABEL_CHARACTERS")],
+            "fetch": [
+                store("api.jwt_login.issuer.FETCH_TIMEOUT_S") * SECOND_MS,
+                store("api.jwt_login.issuer.MAX_DOCUMENT_BYTES"),
+                store("api.jwt_login.issuer.MAX_KEYS"),
+            ],
         },
         "Watches and load on a store node": {
             "watches": [store("api.keys.watch.MAX_WATCHERS")],

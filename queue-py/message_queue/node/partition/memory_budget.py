@@ -49,6 +49,11 @@ class MemoryBudget:
     queue that grows leaves room for smaller ones. These are the dynamic thresholds of a network
     switch (Choudhury and Hahne 1998).
 
+    By default, a queue beside one backlog may thus hold about 35,000 messages with a group. If many
+    queues keep growing, the share shrinks until all of them reject messages. Copies and dead
+    letters for a rejected queue wait at their source. The pending copies of a topic count like a
+    queue, so a large topic rejects publishes.
+
     A fixed allowance for each queue would not bound the total.
     """
 
