@@ -5,6 +5,10 @@ and copies the data. Both `a` and the witness record the new directory. When the
 report of either shows that it is outdated, so `b` is suspended. Once `a` has proved that it has the
 data, `b` catches up and takes a new directory ID. It sets nothing aside, because the hash chain
 shows whether its log is a prefix of the other.
+
+If the volume returns while `a` is down and the witness has not recorded the repair, the rollback
+cannot be detected. `b` then continues alone, and waits as outdated once `a` returns. The operator
+must accept the loss on the node with the most data.
 """
 
 from __future__ import annotations
