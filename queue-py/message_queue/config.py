@@ -51,7 +51,10 @@ class Config(NodeConfig):
         default_text="data/<id>",
         aliases=("dataDir",),
     )
-    peers: tuple[Address, ...] = peers_setting("A stored ring overrides this list.")
+    peers: tuple[Address, ...] = peers_setting(
+        "Its order and length are fixed when the cluster is bootstrapped. A stored ring overrides "
+        "this list."
+    )
     join: tuple[Address, ...] = join_setting("If the two lists differ, every node joins.")
     found_with_majority: bool = setting(
         yes_or_no,
@@ -61,12 +64,16 @@ class Config(NodeConfig):
     )
     replication_factor: int = setting(
         bounded_int(1, 1 << 20),
-        "Number of nodes that store each message.",
+        "Number of nodes that store each message. To change it after the cluster is bootstrapped, "
+        "you must empty all data directories.",
         default=3,
         default_text="3, or all nodes if there are fewer",
     )
     virtual_nodes: int = setting(
-        bounded_int(1, 4096), "Number of points that each node has on the hash ring.", default=128
+        bounded_int(1, 4096),
+        "Number of points that each node has on the hash ring. To change it after the cluster is "
+        "bootstrapped, you must empty all data directories.",
+        default=128,
     )
     fsync: str = setting(
         one_of("always", "interval", "never"),

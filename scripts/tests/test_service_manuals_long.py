@@ -45,22 +45,21 @@ def test_store_test_commands(checkout):
 
 
 def test_cache_benchmark(checkout):
-    (clearing,) = shell_lines("docs/speed.md", "Clearing a cache")
+    clearing, _, _, _ = shell_lines("docs/speed.md", "Other features")
     assert "1,000 keys" in checkout.shell(f"{clearing} --keys 1000")
 
 
 def test_store_benchmark(checkout):
-    (failover,) = shell_lines("docs/speed.md", "A frozen primary and large values")
+    _, _, _, failover = shell_lines("docs/speed.md", "Other features")
     assert "slowest other set" in checkout.shell(f"{failover} --rounds 1")
 
 
 def test_queue_benchmarks(checkout):
     (depth,) = shell_lines("docs/speed.md", "A deep queue")
-    (rebalancing,) = shell_lines("docs/speed.md", "Changing the queue's members")
-    (frames,) = shell_lines("docs/speed.md", "WebSocket frames")
+    _, rebalancing, frames, _ = shell_lines("docs/speed.md", "Other features")
     assert "kill -9" in checkout.shell(f"{depth} --messages 20000")
     assert "join" in checkout.shell(f"{rebalancing} --messages 1000")
-    assert "aiohttp" in checkout.shell(f"{frames} --rounds 1")
+    assert "aiohttp" in checkout.shell(f"{frames} --rounds 1 --messages 1000")
 
 
 def test_sqs_benchmark(checkout):

@@ -325,7 +325,10 @@ def _membership_routes(handlers: Handlers) -> tuple[Route, ...]:
             "Remove a member",
             "admin",
             description="Moves a member's keys to the other members and removes it. If the cluster "
-            "has a secret, send it in the `X-Cluster-Secret` header.",
+            "has a secret, send it in the `X-Cluster-Secret` header. Stop the node once `/members` "
+            "no longer lists it and `change` is null in the same response. Repeat a request that "
+            "gets 409. That happens during another change, while a member is catching up, or if "
+            "the members need more than 2 s to verify their keys.",
             body=schemas.Leave,
             response_types=(cluster_responses.MembershipResponse,),
             responses={404: "No such member", **_MEMBERSHIP_RESPONSES},

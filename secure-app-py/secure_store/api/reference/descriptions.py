@@ -21,6 +21,10 @@ A replicated key-value store for secrets. To send requests from this page, first
 The response to a request with a valid token has the other node's URL in the header `X-Peer-Url`, if
 there is another node.
 
+**Retries.** The store remembers an `Idempotency-Key` only if its request has changed something. If
+a request has failed, for example with 404, a second copy of it is executed against the current
+data. To exclude that, add a condition such as `expected_version`.
+
 **Errors.** The checks run in this order: 401, 400, 403, 421. A node that has no data yet, or whose
 data may be outdated, responds with 503 and a `reason`.
 
@@ -197,8 +201,15 @@ OPERATIONS = {
     ),
     "readyz": (
         "Responds with 200 if the node can serve requests, and otherwise with 503 and a `reason`. "
-        "A restarted replica must also have caught up, unless its primary has not connected for a "
-        "minute. "
+        "A 200 has `warnings` if the other node is missing, a pair with a witness cannot fail "
+        "over, a token limit is near, the clocks differ, or the disk is slow or damaged.\n\n"
+        "A replica responds with 503 until the primary reports that it is in step, so that a "
+        "rollout does not stop the primary too early. This wait begins when a node starts as the "
+        "replica, becomes one, or reconnects to a primary that has continued alone. While the "
+        "primary is connected, the wait has no time limit. Otherwise it ends after 60 s, or "
+        "immediately if the replica's `--addr` is a loopback address, with a warning that reads "
+        "may be stale. A replica that has caught up stays ready when it loses the primary. The "
+        "wait does not affect other requests, including Vault's `sys/health`.\n\n"
         "Needs no token, and is not audited."
     ),
     "metrics": (

@@ -60,7 +60,8 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> None:
     A change has "certain":false if the copy does not show whether both nodes had it. Do not repeat
     such a change without checking it. Such changes appear after an accepted loss, after a failover
     during an upgrade, or if the copy lacks the last record that the other node had at its
-    promotion. The count of token and policy changes then includes uncertain ones too.
+    promotion. The count of token and policy changes then includes uncertain ones too. An uncertain
+    change can show a value that the other node has since removed from the key's history.
 
     The command reads the copy's log, which has the last 20,000 writes or 64 MiB.
 
