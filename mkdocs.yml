@@ -120,27 +120,33 @@ nav:
           - Fault model: docs/fault-model.md
   - Reference:
       - Limits: docs/limits.md
+      - Details of all services: reference/common/details.md
       - Lock manager:
           - Python API: reference/lock/python.md
           - HTTP API: reference/lock/http.md
           - Flags and subcommands: reference/lock/command.md
           - Metrics: reference/lock/metrics.md
+          - Details: reference/lock/details.md
       - Queue:
           - Python API: reference/queue/python.md
           - HTTP API: reference/queue/http.md
           - Flags and subcommands: reference/queue/command.md
           - Metrics: reference/queue/metrics.md
+          - Details: reference/queue/details.md
       - Cache:
           - Python API: reference/cache/python.md
           - HTTP API: reference/cache/http.md
           - Flags and subcommands: reference/cache/command.md
           - Metrics: reference/cache/metrics.md
+          - Details: reference/cache/details.md
       - Secure store:
           - Python API: reference/secure/python.md
           - HTTP API: reference/secure/http.md
           - Flags and subcommands: reference/secure/command.md
           - Metrics: reference/secure/metrics.md
+          - Details: reference/secure/details.md
       - pytest fixtures: reference/fixtures.md
+      - Details of the course and the benchmarks: reference/tools/details.md
       - Glossary: docs/glossary.md
       - Changelog: CHANGELOG.md
       - Security policy: SECURITY.md

@@ -1,7 +1,8 @@
 """The reference pages, generated from the code.
 
 Flags and subcommands come from each command's own help. Metrics and the HTTP API come from a
-cluster that runs on loopback while the site is built.
+cluster that runs on loopback while the site is built. details.toml lists the modules whose
+docstrings are pages too.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import inspect
 import io
 import json
 import tempfile
+import tomllib
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
@@ -25,6 +27,8 @@ from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS, TOKEN, Layout
 
 TITLES = {"lock": "Lock manager", "queue": "Queue", "cache": "Cache", "secure": "Secure store"}
+DETAILS_FILE = Path(__file__).with_name("details.toml")
+DETAILS_TITLES = TITLES | {"common": "All services", "tools": "Course and benchmarks"}
 # Public modules besides each package itself and its `blocking` module.
 EXTRA_MODULES = {"cache": ("mesi_cache.django", "mesi_cache.flask")}
 
@@ -32,6 +36,8 @@ EXTRA_MODULES = {"cache": ("mesi_cache.django", "mesi_cache.flask")}
 def generate_pages() -> dict[str, str]:
     """Return the Markdown of each reference page, by its path on the site."""
     pages = {"reference/fixtures.md": _fixtures_page()}
+    for name, sections in tomllib.loads(DETAILS_FILE.read_text("utf-8")).items():
+        pages[f"reference/{name}/details.md"] = _details_page(DETAILS_TITLES[name], sections)
     for name, layout in LAYOUTS.items():
         metrics, openapi = _query_cluster(layout)
         title = TITLES[name]
@@ -111,6 +117,13 @@ def _fixtures_page() -> str:
     )
 
 
+def _details_page(title: str, modules: Mapping[str, str]) -> str:
+    return f"# {title}: details\n\n" + "\n".join(
+        f"## {heading}\n\n::: {module}\n{_MODULE_DOCSTRING_ONLY}"
+        for heading, module in modules.items()
+    )
+
+
 # Flags and subcommands
 
 
@@ -159,7 +172,10 @@ def _metrics_page(title: str, exposition: str) -> str:
 
 
 def _http_page(title: str, document: Mapping[str, Any]) -> str:
-    parts = [f"# {title}: HTTP API\n\nEach node serves an interactive version at `/docs`.\n"]
+    parts = [
+        f"# {title}: HTTP API\n\nEach node serves an interactive version at `/docs`.\n",
+        f"{document['info']['description']}\n",
+    ]
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
             parts.append(f"## `{method.upper()} {path}`\n\n{_describe_operation(operation)}")
