@@ -67,7 +67,7 @@ def subscribe(
 ) -> None:
     """Make QUEUE receive a copy of each message that is published to TOPIC from now on.
 
-    The topic is created if it does not exist. An existing subscription is replaced.
+    The topic and the queue are created if necessary. An existing subscription is replaced.
 
     \b
     message-queue subscribe events billing --filter kind=order --filter kind=refund
@@ -88,10 +88,12 @@ def subscribe(
     {"anything-but": ["test", "demo"]} Is present and has none of the values.
     {"exists": false}                  Is absent, or with true, present.
 
-    A string never equals a number, and `publish --header` always sends strings. In a wildcard, a
-    backslash escapes * or itself. "anything-but" also takes a prefix, suffix or wildcard condition.
-    A single condition needs no list. The key "$or" holds a list of filters, of which one must
-    match.
+    A string never equals a number, and `publish --header` always sends strings. "numeric" matches
+    only numbers. "prefix", "suffix", "equals-ignore-case" and "wildcard" match only strings.
+
+    In a wildcard, a backslash escapes * or itself. "anything-but" also takes a prefix, suffix or
+    wildcard condition. A single condition needs no list. The key "$or" holds a list of filters, of
+    which one must match.
     """  # noqa: D301 - click's \b marker needs a regular string
     body = {"filter": _parse_filter(filters)}
     call(url, token, "PUT", path_of("topics", topic, "subscriptions", queue), body=body)

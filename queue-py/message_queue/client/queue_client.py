@@ -384,9 +384,10 @@ class QueueClient(AsyncOnly):
             visibility_ms: The same as `visibility`, in milliseconds.
             retry_delay: How long a message waits for its second attempt if its block raises an
                 exception, in seconds or as a `timedelta`. The delay doubles with each further
-                attempt, and never exceeds one hour. By default, the retry is immediate. A waiting
-                message does not count toward `prefetch`, but it holds up the rest of its group. If
-                a message fails twice within a second, the client logs one warning for its queue.
+                attempt, and never exceeds one hour. A waiting message does not count toward
+                `prefetch`, but it holds up the rest of its group. By default, the retry is
+                immediate, and the client logs one warning for each queue in which a message fails
+                twice within a second.
 
         Yields:
             Each delivered message.

@@ -69,15 +69,6 @@ send each task with `declare=[queue.exchange]`. Without that argument, kombu 5.7
 before it reaches any server. With a tokens file, the workers need an `admin` key, because they set
 the `Policy` of their queues.
 
-Behind a proxy, Celery needs these settings:
-
-* A broker URL cannot have a path. Use `sqs://KEY:SECRET@` without a host, and put the proxy's URL
-  in `AWS_ENDPOINT_URL_SQS`.
-* A worker's polls ignore `AWS_CA_BUNDLE`. Append a private CA to the file that `python -m certifi`
-  prints.
-* A send to a frozen node waits for a minute, unless you add a transport option such as
-  `"client-config": {"read_timeout": 3}`.
-
 ## Implementation
 
 `dispatch` identifies the protocol and the action of a request, and authenticates it. The handlers

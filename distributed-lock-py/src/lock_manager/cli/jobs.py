@@ -144,9 +144,9 @@ def run(
 
     Signals are passed on to COMMAND only, so it can reload or shut down its own workers. If it
     exits after SIGTERM, SIGINT or SIGQUIT, its remaining processes receive SIGTERM, and SIGKILL
-    after --grace. The same applies if it exits within --grace, but at least 5 s, of SIGHUP.
-    --max_time and a lost lease stop all processes together. Send signals to the process ID of
-    `run`, because a signal to its whole process group reaches COMMAND twice.
+    after --grace. The same applies if it exits soon after SIGHUP, which means within --grace or
+    5 s, whichever is longer. --max_time and a lost lease stop all processes together. Send signals
+    to the process ID of `run`, because a signal to its whole process group reaches COMMAND twice.
 
     If the lease cannot be renewed, a supervisor process sends SIGTERM to all processes of the job.
     It does so --grace before the lease expires, but no earlier than a third of --ttl before. It

@@ -162,10 +162,10 @@ class BaseClient(ABC, Generic[L]):
             A hold belongs to the thread or task that acquired it, in its `contextvars` context. The
             jobs of a pool and suspended generators are separate owners, even on one thread.
 
-            Without `owner`, the client infers from the call stack which code belongs to one job,
-            and for loops from the bytecode. That is tested up to Python 3.15. On a later version,
-            the client logs one warning when it reads bytecode. Prefer `owner` to relying on these
-            rules. The following code shares a hold:
+            Without `owner`, the client infers from the call stack which code belongs to one job. To
+            recognize a loop, it also reads the bytecode. That is tested up to Python 3.15. On a
+            later version, the client logs one warning when it reads bytecode. Prefer `owner` to
+            relying on these rules. The following code shares a hold:
 
             * A block on a `contextmanager` helper or an `ExitStack`.
             * Flask's `before_request` hooks, or Django's synchronous middleware, and their view.

@@ -150,9 +150,9 @@ class Lock(LookupTarget):
     `DeadlockDetected`, `Refused` or `Unavailable` if the lock cannot be acquired.
 
     If a suspended generator is dropped while it holds the lock, the garbage collector releases the
-    lock. FastAPI does that when a client disconnects from a streaming response. While a suspended
-    generator holds a lock, the client therefore runs the collector after renewing the lease, using
-    at most 2% of the time. It does not do so after `gc.disable()`, or for a lock with `owner=`.
+    lock. While a suspended generator holds a lock, the client therefore runs the collector after
+    renewing the lease, using at most 2% of the time. It does not do so after `gc.disable()`, or for
+    a lock with `owner=`.
     """
 
     def __init__(
