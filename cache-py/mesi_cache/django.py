@@ -315,11 +315,11 @@ class EmbeddedCache(_Backend):
     `LOCATION` lists one address for each process that may run. `OPTIONS` takes the arguments of
     `mesi_cache.CacheNode`, and also `namespace`, `ignore_exceptions` and `ignore_write_errors`.
 
-    If `data_dir` is deleted, the nodes restart within a few seconds and continue empty.
-
     Aliases that share addresses must have the same options, except for those three. Otherwise the
     second alias raises `ImproperlyConfigured`. If one of them has `ignore_exceptions`, the others
     cannot use `miss_on_outage`.
+
+    If `data_dir` is deleted, the nodes restart within a few seconds and continue empty.
     """
 
     _is_embedded = True

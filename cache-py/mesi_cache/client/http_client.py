@@ -57,31 +57,11 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
     permission, and `TypeError` or `ValueError` for an invalid key or value.
 
-    With `capacity`, the client keeps a *near cache*. After a miss, it borrows the value from the
-    node that stores it (the key's *home*), and has the copy a few milliseconds later. A background
-    thread renews the copies' lease, and drops a copy before a write of its key completes.
-
-    * A token needs only the `read` right. A new client starts to borrow once its first request has
-      made it fetch the member list. A forked child starts without copies.
-    * Once the near cache is full, a key must miss twice with the same value before it replaces the
-      least recently used copy. A scan therefore does not empty the near cache.
-    * When a frequently read key is written, the client receives the new value within 50 ms.
-    * The client returns its copies when a home changes or restarts, at `close`, and after five
-      minutes without a hit. It borrows them again after its next misses.
-    * Under gevent and eventlet, a hit does not switch to other greenlets, so a loop that polls a
-      key must sleep.
-    * A process that ends with `os._exit` or an unhandled signal delays writes by up to one lease,
-      unless it calls `close` first. Examples are the jobs of RQ, the workers of a
-      `multiprocessing.Pool` that is terminated instead of joined, and a uWSGI worker that
-      `--die-on-term` interrupts during a request.
-    * A process whose stall has delayed a write or cost it its lease keeps no copies for 2 s. If it
-      stalls again within a minute after such a pause, the next pause is four times as long, up to
-      two minutes. The client then logs a warning with its process ID.
-    * A node adds up the delays beyond 100 ms for each combination of token and client address. If
-      they exceed 3 s plus 5% of the elapsed time, those clients get no copies from it for about a
-      minute. Behind a proxy, all clients have the proxy's address.
-
-    `mesi_cache.client.near_cache` lists the delays of writes, and why a client may get no copies.
+    With `capacity`, the client keeps a *near cache*, whose copies serve `get`, `get_many`, `entry`,
+    `ttl` and memoized functions. Each hit returns a new object, which the caller may modify. Under
+    gevent and eventlet, a hit does not switch to other greenlets, so a loop that polls a key must
+    sleep. `mesi_cache.client.near_cache` explains which keys are copied, how copies delay writes,
+    and why a client may get none.
 
     Example:
         async with CacheClient("127.0.0.1:8000,127.0.0.1:8001") as cache:

@@ -73,10 +73,10 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
     wait for about two seconds.
 
     A process that serves an unclaimed address counts as two nodes: it has two votes, and holds both
-    copies of some keys. If it stalls, for example in a long call into C code, those keys are
+    copies of some keys. If it stalls, for example in a long call into C code, some or all keys are
     unavailable to the other processes until it continues or exits. With three or four addresses,
-    all keys are. A crash does not have this effect. A process that serves an unclaimed address logs
-    a warning, and `GET /members` lists it under `warnings`.
+    that affects all keys. A crash does not have this effect. A process that serves an unclaimed
+    address logs a warning, and `GET /members` lists it under `warnings`.
 
     These processes must use the same `data_dir`. The default is relative to the working directory,
     so pass an absolute path if they start from different directories, as a cron job may. A node
@@ -88,17 +88,8 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
     and a `CacheError`.
 
     If the list changes, the keys move to their new homes, provided that it keeps an address that is
-    already a member. To replace all addresses:
-
-    1. Start the program with the new addresses and one of the old ones, and keep it running. A
-       worker on a new address raises `CacheUnavailable` until it has joined, so add one address at
-       a time if the program is serving requests.
-    2. Wait until `GET /members` lists exactly these addresses and `change` is null.
-    3. Remove the old address from the list.
-
-    A list that keeps no member starts an empty cache, and logs a warning that names the directories
-    of the old addresses. Delete them, because they would serve outdated values if you returned to
-    the old list. The node cannot do that itself, because they may belong to another program.
+    already a member. A list that keeps no member starts an empty cache. The manual's section
+    "Change the list of addresses" shows how to replace all addresses.
 
     If the data directory is deleted, the node restarts within a few seconds. If only some files are
     deleted, it may refuse to restart. Calls then raise `CacheUnavailable`, whose message names the

@@ -10,9 +10,6 @@ Each kind of data has its own check:
 * The log has a checksum for each record, and its written and synced lengths in `progress.bin`.
 * A small JSON file has a checksum, and a generation that identifies the newer of its two copies.
 
-Damage counts as a second failure while another node is down or catching up. The damaged node then
-waits, and does not count toward the majority.
-
 Some damage is detected late or not at all:
 
 * If the machine has rebooted, damage to the last `--flush_ms` of the log looks like a power failure

@@ -8,9 +8,6 @@ While the store is unavailable, `/readyz` and the requests that need the store r
 reason, and written values are kept in `--data_dir`. If the store serves reads but rejects writes,
 `/readyz` reports that under `warnings`.
 
-To move a store to a new address with its data, restart each node with the new `--store` and
-`--store_moved`.
-
 ## Set up Redis
 
 1. Install the `redis` package on the nodes.
