@@ -53,7 +53,7 @@ class Conflict(Refused):
 
 
 class Unavailable(SecureError):
-    """No node completed the request in time.
+    """No node completed the request in time, or the client is closed.
 
     Attributes:
         definite: True if the request certainly had no effect. Otherwise a write may have taken

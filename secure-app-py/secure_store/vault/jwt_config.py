@@ -31,10 +31,6 @@ Set exactly one of the first three fields.
 * `issuer`: The required `iss`, unless `disable_iss_validation` is true. Set it if clusters share a
   key.
 
-On EKS, GKE and AKS, the API server may not publish every signing key. Enable a mount of the type
-`jwt` at the path `kubernetes` instead, with the cluster's issuer as `oidc_discovery_url`. Its roles
-then bind a subject such as `system:serviceaccount:shop:web`.
-
 ## How keys are fetched
 
 The primary fetches each issuer's keys once a minute, so a key that the issuer removes stops working
@@ -48,11 +44,6 @@ A fetch uses HTTPS, or HTTP on loopback. It follows no redirect, and is limited 
 While fetches fail, the last known keys keep working without a time limit, also after a restart or a
 failover. The primary retries every 10 s, warns in `/readyz`, and logs the mount and the reason. A
 login with a known key never waits for the issuer.
-
-The nodes use the proxy in `--issuer_proxy`, except for the issuers in `--issuer_no_proxy`, such as
-a Kubernetes API server. They ignore `https_proxy` and `no_proxy`. If the proxy needs a password,
-set `SECURE_STORE_NODE_ISSUER_PROXY=http://USER:PASSWORD@proxy:3128` instead of the flag. The
-connection to the proxy itself has no TLS, but the nodes verify the issuer's certificate as usual.
 
 ## Permissions
 

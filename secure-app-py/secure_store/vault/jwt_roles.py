@@ -36,8 +36,8 @@ Both kinds of role have `token_policies`, `token_ttl`, `token_max_ttl`, `token_e
 32 days, regardless of when the JWT expires. A token with a `token_period` can be renewed forever,
 unless `token_explicit_max_ttl` is set. A JWT role has the same limit on tokens as an AppRole.
 
-After a token was revoked, a client whose JWT is still accepted can log in again. While the primary
-is down, a client that has logged in can read from the replica until its token expires.
+While the primary is down, a client that has logged in can read from the replica until its token
+expires.
 
 ## Rejected logins
 

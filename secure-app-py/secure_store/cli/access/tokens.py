@@ -303,8 +303,8 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
 
     A static token's current roles limit all of its descendants. That includes the logins with
     AppRoles and secret IDs that the token or a descendant has created. A role that does not exist
-    neither grants nor denies anything. The nodes log such roles, and warn in /readyz if the tokens
-    file names one.
+    neither grants nor denies anything. At startup and after a change, a node logs each such role
+    that a credential has or is limited by. If the tokens file names one, /readyz has a warning too.
 
     Removing a token from the file does not revoke its descendants. Its last roles keep limiting
     them, also across restarts and failovers. If the nodes last loaded different roles, both sets

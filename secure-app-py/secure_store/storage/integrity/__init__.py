@@ -20,7 +20,7 @@ wal_frames.py     reading past a damaged frame
 
 ## Limits of detection and recovery
 
-These rare cases limit the store's guarantees.
+These rare cases limit the store's guarantees, in addition to those that the manual lists.
 
 Empty and reverted directories:
 
@@ -33,19 +33,13 @@ Empty and reverted directories:
 * An older copy of the database is detected through the file `commits` or the audit log. A node that
   starts on a copy of its whole data directory serves nothing until it has compared it with the
   other node. On a single node, only an audit log on another disk reveals an older directory.
-* If a primary is reverted to a snapshot that includes its audit log, and the pair has no witness,
-  neither node has a record of the writes that it had acknowledged alone.
 
-Damaged files and faulty disks:
+Damaged files and power failures:
 
 * A node that is killed after its database was deleted, and before it has saved it, loses the writes
   that the other node lacks. It checks its files every 50 ms.
-* `commits` is synced once per second. If a power failure and damage hit the same node, it may not
-  notice that it has lost the writes of its last second.
 * The background scan reads through the operating system's cache, so it can miss damage to a block
   until that block has left the cache. It does not read the audit log.
 * If a primary loses power and is replaced, its audit log may show the writes of its last 0.1 s with
   the outcome `unknown`, although they were acknowledged.
-* Without a witness, a primary with a full or damaged disk still hands over to its replica. A sync
-  that hangs can freeze the whole process, however, and only a witness replaces a frozen primary.
 """
