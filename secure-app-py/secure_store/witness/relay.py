@@ -10,10 +10,6 @@ relay closes its connections to the old one, which may never respond again.
 
 During a failover, the relay holds new connections for up to 8 s. It is unavailable while the
 witness is down or cannot reach the primary. Both nodes remain usable at their own addresses.
-
-To add the relay to an existing pair, renew both nodes' certificates with the witness's host as a
-further `--host`. Then restart the witness with `--relay_addr=0.0.0.0:8200 --node=a=URL
---node=b=URL`, where `a` and `b` are the nodes' IDs.
 """
 
 from __future__ import annotations
