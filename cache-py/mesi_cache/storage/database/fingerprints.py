@@ -6,6 +6,9 @@ pages are overwritten with an older copy. Only a record outside the file can rev
 A *fingerprint* consists of a 64-bit hash of a row's key and the row's checksum. Fingerprints are
 packed into byte arrays, because a dictionary would need about ten times as much memory. Two keys
 with the same hash would be reported as damage. With ten million keys, the chance is 1 in 300,000.
+
+A node needs about 15 bytes for each key, plus up to 12 MB. `--capacity` and `--store_bytes` do not
+count this memory.
 """
 
 from __future__ import annotations

@@ -31,9 +31,10 @@ _NOTHING_LEFT = (
 def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
     """Inspect the data directory of a stopped node. Exit with 0 if its data is intact.
 
-    --accept_data_loss needs the snapshot and the membership. It keeps the log up to the first
-    damaged entry, and the longest log among all members wins. A single node also keeps the later
-    entries, whose holds may get other tokens. The cluster then raises the fencing tokens.
+    --accept_data_loss salvages a damaged directory, which needs the snapshot and the membership. It
+    keeps the log up to the first damaged entry, and the longest log among all members wins. A
+    single node also keeps the later entries, whose holds may get other tokens. The cluster then
+    raises the fencing tokens.
 
     A damaged or empty node needs no salvage while a leader has a majority without it. The leader
     repairs one node at a time. A running node that finds damage needs no peer, because it rewrites

@@ -12,11 +12,13 @@ A snapshot of the file system keeps inodes, so peers also record the synced end 
 If every peer that saw the later state is down, the rollback goes undetected. To rule that out,
 every restart would have to wait for all replicas, which would give up fault tolerance.
 
-A copy of the running state that is written back over the existing files is not recognized either,
-whereas on overlayfs even a `chown` looks like a copy. With `--fsync=never`, not even a peer that
-saw the later state can detect a rollback. After an undetected rollback, the node can form a
-majority that lacks confirmed messages. A returning peer then logs `void_dropped` for the lost
-messages.
+The anchors also miss a copy that was taken while the node ran, if it is written back over the
+existing files. With `--fsync=never`, not even a peer that saw the later state can detect a
+rollback. After an undetected rollback, the node can form a majority that lacks confirmed messages.
+When such a peer returns, it logs `void_dropped` for the lost messages, and the rolled-back node
+reports that its directory is outdated.
+
+On overlayfs, `chown` makes a directory count as a copy, so the node waits for its peers.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Encryption does not reveal a row that has reverted to older content, or that a l
 its name or its page is damaged. The index therefore holds the nonce of every current row, and the
 names of the keys and cached responses. A row that decrypts and has a listed nonce is current. A
 name that is listed but not found is lost. Nonces are random, so they serve as fingerprints without
-any hashing.
+any hashing. The index takes about 55 MiB for a million keys with 30-byte names.
 
 Readers run during the writer's transactions, so the index must allow the rows from both before and
 after a commit. A nonce is added before the commit and removed after it, and a name is removed
