@@ -1,10 +1,6 @@
 """The check that a cluster starts, serves and fails over at every supported time scale.
 
 Each service implements `LivenessCheck` for its simulated cluster of real nodes.
-
-If the nodes share one disk whose syncs take 500 ms, each sync waits for those of the other nodes
-and takes more than a second in total. The nodes therefore report slow disks, and `/readyz` can fail
-on a follower or a replica. Individual requests can fail with 503, which the Python clients retry.
 """
 
 from __future__ import annotations
