@@ -57,9 +57,6 @@ def add_to(group: commands.Program) -> None:
         lost. If all are emptied before any node begins to copy keys, the cache starts empty, unless
         a member had joined. Otherwise, all nodes wait. To keep the keys of the intact members,
         accept the loss on the emptied ones, which works only if none of those had joined.
-
-        Do not start a node with an empty directory beside nodes of release 0.1.0, because it can
-        report its keys as absent.
         """
         # The other subcommands should not wait for the storage modules to load.
         from mesi_cache.storage.integrity.examination import examine, salvage_directory

@@ -24,9 +24,6 @@ from message_queue.vendor.nodekit.client.credentials import Token
 _ADD_HELP = """
 To cancel a join, remove the node. To cancel the join of a cluster's second node, that node must
 run, if necessary with an empty directory, because two replicas have no majority without it.
-
-A cluster of release 0.4.0 admits a node of this release, but the join never completes, so remove
-that node again.
 """
 _REMOVE_HELP = """
 To cancel a removal, run `join` with the node's address.
