@@ -24,6 +24,7 @@ from lock_manager import blocking
 from lock_manager.client import LockClient
 from mesi_cache.client import CacheClient
 from message_queue.client import QueueClient
+from scripts.tests.manual_pages import shell_lines
 from secure_store.client import SecureClient
 from secure_store.client.trust import Trust
 from testkit.browser import Visitor
@@ -151,6 +152,18 @@ async def proxy(
 def is_locked(proxy: Proxy, name: str) -> bool:
     with blocking.LockClient(f"{proxy.url}/lock", tls=proxy.tls) as client:
         return client.lock(name).locked()
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="requires curl")
+async def test_examples_of_the_manual(proxy: Proxy) -> None:
+    for line in shell_lines("deploy/proxies.md"):
+        command = line.replace("https://services.example.com", proxy.url).split()
+        process = await asyncio.create_subprocess_exec(
+            *command, "-s", "--noproxy", "*", "--cacert", proxy.certificate, stdout=subprocess.PIPE
+        )
+        output, _ = await process.communicate()
+        assert process.returncode == 0
+        assert line.rpartition("/")[2] in json.loads(output)
 
 
 async def test_clients_can_use_any_name(proxy: Proxy) -> None:

@@ -109,6 +109,7 @@ async def test_queue_membership_changes(tmp_path):
         await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
         await runner.run_examples("deploy/monitoring.md", "Check a node over HTTP")
+        assert "data/nodeA/log" in await runner.run_examples("docs/disks.md")
         assert "--virtual_nodes" in await runner.run_examples("docs/http.md", "Flags of a node")
         await runner.run(START_JOINING_NODE)
         await runner.run("message-queue join 127.0.0.1:8003 --url 127.0.0.1:8000")

@@ -9,8 +9,5 @@
 * **Backups** shows whether each member is in sync.
 * **Near caches** appears while clients hold copies.
 
-Lists show up to 100 entries, so search for the others. Point at a chart or touch it to read earlier
-values. Rates are averages over five seconds. A hidden tab pauses its updates.
-
 This package holds the static files. Those that all services share are in nodekit.
 """

@@ -10,8 +10,5 @@
 * Below the queues, you can publish to topics and manage their subscriptions.
 * With 10,000 queues, the table is refreshed about every 20 seconds. A search is immediate.
 
-Lists show up to 100 entries, so search for the others. Point at a chart or touch it to read earlier
-values. Rates are averages over five seconds. A hidden tab pauses its updates.
-
 This package holds the static files. Those that all services share are in nodekit.
 """

@@ -12,8 +12,5 @@
 * The live audit log omits successful reads of `/metrics`. To see them, search the whole log for
   `metrics`.
 
-Lists show up to 100 entries, so search for the others. Point at a chart or touch it to read earlier
-values. Rates are averages over five seconds. A hidden tab pauses its updates.
-
 This package holds the static files. Those that all services share are in nodekit.
 """

@@ -13,8 +13,5 @@
   in flight, and the logs side by side. The data comes from `GET /raft`, which exists only in that
   mode. `break.sh` cuts only the Raft links, so every node shows both sides of its partitions.
 
-Lists show up to 100 entries, so search for the others. Point at a chart or touch it to read earlier
-values. Rates are averages over five seconds. A hidden tab pauses its updates.
-
 This package holds the static files. Those that all services share are in nodekit.
 """
