@@ -8,7 +8,7 @@ import pytest
 
 from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
 from scripts.tests.manual_pages import python_program, shell_lines
-from scripts.tests.sandbox import ROOT
+from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit.cluster import until
 
 pytestmark = [
@@ -25,7 +25,13 @@ def checkout(tmp_path):
         yield checkout
 
 
-async def test_guided_tour(checkout):
+@pytest.fixture
+def classroom_timeouts(monkeypatch):
+    """Drop the tests' election timeout, which is too short for the heartbeats of slow motion."""
+    monkeypatch.delitem(LONG_TIMEOUTS, "LOCK_MANAGER_ELECTION_TIMEOUT_MS")
+
+
+async def test_guided_tour(checkout, classroom_timeouts):
     def count_elections():
         logs = checkout.root.glob(".run/lock/node*.log")
         return sum(log.read_text().count("WON election") for log in logs)
@@ -42,7 +48,7 @@ async def test_guided_tour(checkout):
     assert (checkout.root / ".run/figure-8.html").is_file()
 
 
-def test_classroom_faults_and_stories(checkout):
+def test_classroom_faults_and_stories(checkout, classroom_timeouts):
     assert "in slow motion" in checkout.run_examples("docs/classroom.md", "Slow motion")
     assert "delayed by 250 ms" in checkout.run_examples("docs/classroom.md", "Break it on purpose")
     assert "split-vote" in checkout.run_examples("docs/classroom.md", "Step by step")

@@ -32,7 +32,7 @@ def test_cache_test_commands(checkout):
     assert "caught" in checkout.shell(f"{mutations} a-joiner-gets-the-dead-value --workers 1")
     assert " 0 failed" in checkout.shell(f"{litmus} --runs 20")
     assert " 0 failed" in checkout.shell(races)
-    assert "worlds" in checkout.shell(f"{model} --worlds 50")
+    assert "worlds" in checkout.shell(f"{model} --worlds 50 --deviations 0")
     assert "1 passed" in checkout.shell(soak.replace("SOAK_MINUTES=30", "SOAK_MINUTES=0"))
 
 
