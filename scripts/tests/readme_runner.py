@@ -46,7 +46,7 @@ class ReadmeRunner(SessionRunner):
 
         In a section with several pairs of blocks, `step` is the index of the pair.
         """
-        blocks = [block for block in code_blocks(page) if block.heading == heading]
+        blocks = code_blocks(page, heading)
         pairs = list(zip(blocks[::2], blocks[1::2], strict=True))
         ((bash, powershell),) = pairs if step is None else [pairs[step]]
         assert (bash.language, powershell.language) == ("sh", "powershell")
