@@ -9,9 +9,10 @@ from collections import defaultdict
 from typing import Final
 
 from testkit.checkers import linearizable
-from testkit.cluster import NodeProcess, until
+from testkit.cluster import until
 from testkit.history import Operation
 from testkit.rehearsal.checks import access, fencing, logs, old_data, outages, resources
+from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.service import POLL_S
 from testkit.rehearsal.production import Production
 from testkit.rehearsal.shop import LEASE_S, database
@@ -24,6 +25,8 @@ from testkit.rehearsal.traffic import RECOVERY_TIMEOUT_S
 JOB_GAP_S: Final = LEASE_S + 10.0
 CELERY_POLL_TIMEOUT_S: Final = 20.0  # A poll that began during a fault can fail this much later.
 QUARANTINE_FILES: Final = {"secure": "quarantine-*", "queue": "log/quarantine/*"}
+# Their files are larger after data has moved between nodes, so their disks have a warm level too.
+SHARDED_SERVICES: Final = ("queue", "cache")
 
 
 class Inspector:
@@ -40,6 +43,7 @@ class Inspector:
         self._usage_by_role: dict[str, list[resources.Usage]] = defaultdict(list)
         self._usage_by_process: dict[str, list[resources.Usage]] = defaultdict(list)
         self._warm_usage: dict[str, resources.Usage] = {}
+        self._drifts: dict[str, dict[str, resources.Drift]] = defaultdict(dict)  # By service.
         self._worker_exits = 0
         self._celery_may_stop_until_s = 0.0
         self._last_inspection_s = time.monotonic()
@@ -71,7 +75,7 @@ class Inspector:
         if step in MISSED_WRITES:
             self._record_warm_usage(step.service)
         elif step not in UPGRADES:
-            await asyncio.to_thread(self._check_resources)
+            await asyncio.to_thread(self._check_resources, step)
 
     def _delete_quarantine_files(self) -> None:
         """Delete the files that running nodes leave to the operator.
@@ -157,34 +161,48 @@ class Inspector:
             logs.check_secrets(log, log.read_text(), store.workspace.secrets)
 
     def _record_warm_usage(self, service: str) -> None:
-        nodes = self._production.services[service].all_nodes
-        usages = [resources.measure_process(node.process.pid) for node in nodes]
-        if service == "cache":  # Its files keep the size that they needed while a member was down.
-            for usage, node in zip(usages, nodes, strict=True):
-                usage |= resources.measure_disk(node.data_dir)
-        self._warm_usage[f"the largest {service} node"] = resources.find_peaks(usages)
+        usages = list(map(_measure_node, self._production.services[service].all_nodes))
+        warm = dict(resources.find_peaks(usages))
+        if service not in SHARDED_SERVICES:
+            del warm["disk MiB"]
+        self._warm_usage[f"the largest {service} node"] = warm
 
-    def _check_resources(self) -> None:
+    def _check_resources(self, step: Step) -> None:
         """Check each process, and each role, because a restart would hide a process's growth."""
-        usages = {
-            name: [self._measure(name, name, process)]
-            for name, process in self._production.application.processes.items()
-        }
+        for name, process in self._production.application.processes.items():
+            usage = resources.measure_process(process.pid)
+            self._check_role(name, {f"{name} (process {process.pid})": usage})
         for name, service in self._production.services.items():
-            role = f"the largest {name} node"
-            usages[role] = [
-                self._measure(role, f"{name} node {node.id}", node.process)
-                | resources.measure_disk(node.data_dir)
+            usages = {
+                f"{name} node {node.id} (process {node.process.pid})": _measure_node(node)
                 for node in service.all_nodes
-            ]
-        for role, group in usages.items():
-            self._usage_by_role[role].append(resources.find_peaks(group))
-            self.summary[role] = resources.check(
-                role, self._usage_by_role[role], self._warm_usage.get(role)
-            )
+            }
+            self._check_role(f"the largest {name} node", usages)
+            # A lock node's log fills for minutes after a restart. Its warm level is also its steady
+            # level, so `_check_role` already compares like with like.
+            if name != "lock":
+                self._check_drift(name, usages, was_disturbed=step.service in (name, "all"))
 
-    def _measure(self, role: str, name: str, process: NodeProcess) -> dict[str, float]:
-        name, usage = f"{name} (process {process.pid})", resources.measure_process(process.pid)
-        self._usage_by_process[name].append(usage)
-        resources.check(name, self._usage_by_process[name], self._warm_usage.get(role))
-        return usage
+    def _check_role(self, role: str, usages: dict[str, resources.Usage]) -> None:
+        warm = self._warm_usage.get(role)
+        for name, usage in usages.items():
+            self._usage_by_process[name].append(usage)
+            resources.check(name, self._usage_by_process[name], warm)
+        self._usage_by_role[role].append(resources.find_peaks(list(usages.values())))
+        self.summary[role] = resources.check(role, self._usage_by_role[role], warm)
+
+    def _check_drift(
+        self, service: str, usages: dict[str, resources.Usage], *, was_disturbed: bool
+    ) -> None:
+        drifts = self._drifts[service]
+        for name, usage in usages.items():
+            drift = drifts.setdefault(name, resources.Drift())
+            drift.check(name, usage, was_disturbed=was_disturbed)
+        peaks = resources.find_peaks([drift.growth for drift in drifts.values()])
+        self.summary[f"the largest drift of a {service} node"] = ", ".join(
+            f"{resource} {growth:+.0f}" for resource, growth in peaks.items()
+        )
+
+
+def _measure_node(node: Node) -> resources.Usage:
+    return resources.measure_process(node.process.pid) | resources.measure_disk(node.data_dir)

@@ -121,6 +121,29 @@ def test_growth_counts_only_above_the_warm_level():
         resources.check("node", samples, {"memory MiB": 125})
 
 
+def test_copied_layout_is_no_leak_after_a_restore():
+    samples = [{"disk MiB": 39}] * 20 + [{"disk MiB": 65}] * 10
+    resources.check("node", samples, {"disk MiB": 71})
+
+
+@pytest.mark.parametrize("resource", resources.ALLOWED_DRIFT)
+def test_drift_finds_a_leak_below_the_warm_level(resource):
+    samples = [{resource: 39 + step} for step in range(resources.ALLOWED_DRIFT[resource] + 2)]
+    resources.check("node", samples, {resource: 71})
+    drift = resources.Drift()
+    for usage in samples[:-1]:
+        drift.check("node", usage, was_disturbed=False)
+    with pytest.raises(AssertionError, match=resource):
+        drift.check("node", samples[-1], was_disturbed=False)
+
+
+def test_drift_leaves_out_a_procedure_and_the_following_step():
+    drift = resources.Drift()
+    for size, was_disturbed in [(39, False), (40, False), (52, True), (65, False), (67, False)]:
+        drift.check("node", {"disk MiB": size}, was_disturbed=was_disturbed)
+    assert drift.growth["disk MiB"] == 3
+
+
 def test_leaked_descriptors_are_measured():
     with ExitStack() as files:
         samples = []

@@ -1,11 +1,15 @@
-"""The check that memory, file descriptors, threads and disk use stay level.
+"""The checks that memory, file descriptors, threads and disk use stay level.
 
-A node's memory and connections depend on the data that it serves. With `--preload`, the growth of
-its process therefore counts only above the level of the service's largest node after the missed
-writes. The same applies to the cache's disks, because its files stay larger after a failover.
+With `--preload`, a node's use of resources depends on its history. A queue node that was restored
+from a backup has 39 MiB on its disk, and one that copied the same messages from a peer has 64 MiB.
+A node that has taken over from a failed peer keeps that memory, whereas a restarted node starts
+with less. Two checks tell such differences from a leak:
 
-With `--preload`, the disk check can fail without a leak if the queue is restored early in the run,
-as with seed 625. A restored node uses 39 MiB, whereas its replacement uses 62 to 64 MiB.
+* `Drift` compares a node with itself, across the steps that leave its service alone. The process,
+  its role and the layout of its data are then the same, so it finds what the traffic leaks.
+* `check` also finds what the procedures leak. It compares the end of the run with the *warm level*,
+  which the largest node needed after it had served and copied the preloaded data. A leak that
+  stays below that level escapes it.
 """
 
 from __future__ import annotations
@@ -24,6 +28,8 @@ Usage = Mapping[str, float]
 
 # Pools of threads and connections fill on demand, and logs grow until their first compaction.
 ALLOWED_GROWTH: Final = {"memory MiB": 24, "descriptors": 16, "threads": 8, "disk MiB": 24}
+# A queue node can write a snapshot of its index, which has up to 13 MiB, at any time.
+ALLOWED_DRIFT: Final = {"memory MiB": 12, "descriptors": 8, "threads": 8, "disk MiB": 16}
 MIN_SAMPLES: Final = 9
 
 
@@ -53,8 +59,7 @@ def find_peaks(usages: Sequence[Usage]) -> Usage:
 def check(name: str, samples: Sequence[Usage], warm: Usage | None = None) -> str:
     """Compare the medians of the first and the last third of the samples, and describe them.
 
-    `warm` is what a node has needed to serve and copy the preloaded data. A restarted node has
-    empty caches and may own nothing, so its return to that level does not count as growth.
+    A return to the level `warm` does not count as growth.
     """
     if len(samples) < MIN_SAMPLES:
         return "too few samples"
@@ -66,3 +71,27 @@ def check(name: str, samples: Sequence[Usage], warm: Usage | None = None) -> str
         growth = late - max(early, (warm or {}).get(resource, 0))
         assert growth <= ALLOWED_GROWTH[resource], f"{name} keeps growing: {descriptions[-1]}"
     return ", ".join(descriptions)
+
+
+class Drift:
+    """The growth of one node's process and disk while no step disturbs its service.
+
+    Attributes:
+        growth: The total growth of each resource so far.
+    """
+
+    def __init__(self) -> None:
+        self.growth = dict.fromkeys(ALLOWED_DRIFT, 0.0)
+        # The latest sample, or None if it directly follows a disturbance. The node may then still
+        # be taking back its share of the data.
+        self._previous: Usage | None = None
+
+    def check(self, name: str, usage: Usage, *, was_disturbed: bool) -> None:
+        """Add the growth since the previous step, and require that the total is small."""
+        if self._previous is not None and not was_disturbed:
+            for resource, amount in usage.items():
+                self.growth[resource] += amount - self._previous[resource]
+                assert self.growth[resource] <= ALLOWED_DRIFT[resource], (
+                    f"{name} grows while it is left alone: {resource} +{self.growth[resource]:.0f}"
+                )
+        self._previous = None if was_disturbed else usage
