@@ -105,7 +105,7 @@ def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> No
     ("peers", "join", "expected"),
     [
         ("a:1,b:1", "a:1,b:1", (("http://b:1",), ())),
-        ("http://a:1,b:1", "c:1", (("http://b:1",), ())),
+        ("http://a:1,b:1", "b:1", (("http://b:1",), ())),
         ("b:1,c:1", "b:1", ((), ("http://b:1",))),
         # A list that names only this node counts as absent.
         ("a:1", "b:1", ((), ("http://b:1",))),
@@ -116,3 +116,9 @@ def test_peers_decides_whether_node_joins(peers: str, join: str, expected: objec
     flags = [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", f"--peers={peers}", f"--join={join}"]
     parsed = config.parse(flags, {})
     assert (parsed.peers, parsed.join) == expected
+
+
+def test_initial_node_rejects_the_address_of_another_cluster() -> None:
+    flags = [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", "--peers=a:1,b:1", "--join=c:1"]
+    with pytest.raises(config.ConfigError, match="http://c:1 is not in --peers"):
+        config.parse(flags, {})

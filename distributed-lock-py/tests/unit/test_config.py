@@ -110,6 +110,12 @@ def test_node_in_peers_ignores_join_addresses() -> None:
     assert (config.position, len(config.peers), bool(config.join)) == (1, 3, False)
 
 
+@pytest.mark.parametrize("peers", ["127.0.0.1:7000", "127.0.0.1:7000,127.0.0.1:7001"])
+def test_initial_node_rejects_the_address_of_another_cluster(peers: str) -> None:
+    with pytest.raises(ConfigError, match=r"127\.0\.0\.1:7009 is not in --peers"):
+        parse(argv(peers=peers, peer_http_addrs=None, join="127.0.0.1:7009"), {})
+
+
 def test_node_outside_peers_ignores_both_peer_lists() -> None:
     flags = {"raft_addr": "127.0.0.1:7003", "http_addr": "127.0.0.1:8003", "join": "127.0.0.1:7001"}
     assert parse(argv(**flags), {}) == parse(argv(**flags, peers=None, peer_http_addrs=None), {})
