@@ -38,8 +38,9 @@ async def test_each_node_names_its_service_and_that_of_its_peers(tmp_path: Path)
             for (service, address), flag in zip(addresses.items(), flags.values(), strict=True)
         }
         for service, node in nodes.items():
-            line = await node.wait_log(f"{addresses[service]} ({service} ")
-            assert re.search(r"(listening|serving clients) on \S+ \(\S+ \d+\.\d+\.\d+\)$", line)
+            line = await node.wait_log(" on http")
+            # Scripts take the URL from the end of the line.
+            assert re.search(rf"{service} \d+\.\d+\.\d+ .* on https?://{addresses[service]}$", line)
             if service == "secure-store":
                 await node.wait_log("no TLS")
                 continue

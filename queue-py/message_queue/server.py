@@ -301,10 +301,10 @@ def _list_peer_urls(node: QueueNode) -> dict[str, str]:
 
 def _log_start(config: Config) -> None:
     log.info(
-        "listening on %s://%s (message-queue %s)",
+        "message-queue %s listening on %s://%s",
+        __version__,
         config.scheme,
         config.addr,
-        __version__,
         extra={"event": "listening"},
     )
     for warning in config.token_warnings(config.addr):

@@ -326,9 +326,9 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
     await http_server.listen(listening_socket, None, listener.accept)
     process.tune_garbage_collector()
     log.info(
-        "listening on https://%s (secure-store %s)",
-        config.addr,
+        "secure-store %s listening on https://%s",
         __version__,
+        config.addr,
         extra={"event": "listening"},
     )
     return http_server, listener

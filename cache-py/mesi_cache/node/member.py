@@ -180,10 +180,10 @@ class Member:
         self.node = node
         await self._listen()
         log.info(
-            "node %s listening on %s (mesi-cache %s)",
+            "mesi-cache %s node %s listening on %s",
+            __version__,
             resources.config.node_id,
             self.url,
-            __version__,
             extra={"event": "listening"},
         )
         return node

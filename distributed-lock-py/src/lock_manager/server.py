@@ -347,9 +347,9 @@ class _Server:
         config = self._config
         url = f"{config.scheme}://{config.http_addr}"
         log.info(
-            "serving clients on %s (lock-manager %s)",
-            url,
+            "lock-manager %s serving clients on %s",
             __version__,
+            url,
             extra={"event": "listening"},
         )
         log.info("serving peers on %s (position %d)", config.raft_addr, config.position)

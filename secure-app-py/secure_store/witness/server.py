@@ -291,9 +291,9 @@ async def serve(
             fallback_error=_not_a_node_error,
         )
         log.info(
-            "listening on https://%s (secure-store witness %s)",
-            config.addr,
+            "secure-store %s witness listening on https://%s",
             __version__,
+            config.addr,
             extra={"event": "listening"},
         )
         if relay_socket is not None:
