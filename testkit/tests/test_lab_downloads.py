@@ -218,7 +218,8 @@ def test_table_keeps_names_as_text(tmp_path):
     ]
 
 
-CONVERTED = ["=A1", " +1", "-a", "@a", "＝A1", "0042", "1" * 12, "1e5", "3-4", "Mar 1", "TRUE"]
+NUMBERS_AND_DATES = ["0042", "1" * 12, "1e5", "E0123456", "3-4", "Mar 1", "TRUE"]
+CONVERTED = ["=A1", " +1", "-a", "@a", "＝A1", *NUMBERS_AND_DATES]
 
 
 @pytest.mark.parametrize(
@@ -236,7 +237,11 @@ def test_every_cell_stays_text(tmp_path, text, cell):
     write_table({text: report}, tmp_path / "grades.csv")
     header, row = read_table(tmp_path / "grades.csv")
     assert header[2] == cell
-    assert row == [cell, "0", *[cell] * 7]
+    if text in NUMBERS_AND_DATES:
+        assert header[-1] == "Submission as text"
+        assert row == [text, "0", *[cell] * 8]
+    else:
+        assert row == [cell, "0", *[cell] * 7]
 
 
 @pytest.mark.parametrize(

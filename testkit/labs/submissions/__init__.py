@@ -42,7 +42,9 @@ submitted code still runs with the lecturer's permissions, and inside the grader
 * Replay: The page in the same directory that replays the failure.
 
 If a spreadsheet would change a cell's text, the cell starts with an apostrophe. That applies to
-formulas, dates, and student numbers with a leading zero or more than 11 digits.
+formulas, dates, and student numbers with a leading zero or more than 11 digits. Scripts look the
+first column up in a class list, so only a formula gets an apostrophe there. If a spreadsheet would
+change another name, the table has the further column "Submission as text".
 
 `students.py` divides a download into submissions. For each one, `collection.py` gathers all files,
 `selection.py` chooses the lab's files among them, and `runner.py` runs the grader. `results.py`

@@ -14,6 +14,7 @@ from testkit.labs.grader import Grade
 # Control characters, line separators, bidirectional overrides, and undecodable bytes of a name.
 _UNPRINTABLE: Final = re.compile("[\0-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _MONTH: Final = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_FORMULA_SIGNS: Final = ("=", "+", "-", "@")
 # A spreadsheet would run these as formulas, or convert them to numbers, dates and booleans.
 _NOT_TEXT: Final = re.compile(
     rf"[=+\-@#'].*|true|false|(?=.*\d)([\d\s.,:/%$€£()+\-e]|[ap]m|{_MONTH})+",
@@ -71,6 +72,13 @@ def _format_cell(*lines: str) -> str:
     return f"'{text}" if is_converted and not _PLAIN_NUMBER.fullmatch(text) else text
 
 
+def _format_name(name: str) -> str:
+    """Return the name for lookups in a class list. Only a formula gets an apostrophe."""
+    text = escape(name)
+    is_formula = unicodedata.normalize("NFKC", text).lstrip().startswith(_FORMULA_SIGNS)
+    return f"'{text}" if is_formula else text
+
+
 def _format_report(grade: Grade) -> dict[str, str]:
     if not isinstance(grade, Report):
         return {}
@@ -87,6 +95,9 @@ def write_table(grades: Mapping[str, Grade], path: Path) -> None:
     """Write one row for each submission to a CSV file that spreadsheets can open."""
     titles = list(dict.fromkeys(title for grade in grades.values() for title in grade.stages))
     reports = {name: _format_report(grade) for name, grade in grades.items()}
+    if any(_format_cell(name) != _format_name(name) for name in grades):
+        for name, report in reports.items():
+            report["Submission as text"] = _format_cell(name)
     columns = list(dict.fromkeys(column for report in reports.values() for column in report))
     with path.open("w", encoding="utf-8-sig", newline="") as file:
         writer = csv.writer(file)
@@ -96,7 +107,7 @@ def write_table(grades: Mapping[str, Grade], path: Path) -> None:
         for name, grade in grades.items():
             writer.writerow(
                 [
-                    _format_cell(name),
+                    _format_name(name),
                     grade.passed_count,
                     *(_format_cell(grade.stages.get(title, "skipped")) for title in titles),
                     _format_cell(*grade.failure.splitlines()),
