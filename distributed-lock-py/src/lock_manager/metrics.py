@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from lock_manager.vendor.nodekit.observability.metrics import (
     Latency,
@@ -13,9 +15,11 @@ from lock_manager.vendor.nodekit.observability.metrics import (
 
 @dataclass(slots=True)
 class Metrics:
-    """Counters and gauges, stored as plain integers so that updates are cheap."""
+    """The counters that the node increments, stored as plain integers so that updates are cheap.
 
-    # Counters
+    `NodeMonitor` reads the remaining metrics from the node's parts on each request.
+    """
+
     requests: int = 0
     errors: int = 0
     commands: int = 0  # Commands applied on this node, including those proposed by other leaders.
@@ -30,36 +34,19 @@ class Metrics:
     elections_won: int = 0
     leaderships_lost: int = 0
     snapshots: int = 0
-    peer_frames_sent: int = 0
-    peer_messages_sent: int = 0
-    peer_messages_dropped: int = 0
-    disk_scans: int = 0
-    disk_damage_found: int = 0
-    # Gauges
-    is_leader: int = 0
-    term: int = 0
-    applied_index: int = 0
-    locks: int = 0
-    waiters: int = 0
-    peers_connected: int = 0
-    disk_slow: int = 0
-    disk_full: int = 0
-    repairing: int = 0
-    stalled_seconds: dict[str, int] = field(default_factory=dict)  # By lock name.
     # The time from proposing a batch to applying it, measured on the leader.
     commit_ms: Latency = field(default_factory=Latency)
 
-    def as_json(self) -> dict[str, object]:
-        """Return the metrics as a JSON object."""
-        values = {name: getattr(self, name) for name in PLAIN_METRICS}
-        return {**values, "latency_ms": {"commit": self.commit_ms.percentiles()}}
+    def counters(self) -> dict[str, Any]:
+        """Return the counters, by name."""
+        return {name: getattr(self, name) for name in _COUNTERS}
 
-    def as_prometheus(self) -> bytes:
-        """Return the metrics in the Prometheus text format."""
+    def as_prometheus(self, values: Mapping[str, object]) -> bytes:
+        """Return the JSON metrics in `values` and the histograms in the Prometheus text format."""
         labels = {"latency_ms": ("of", "quantile"), "stalled_seconds": ("lock",)}
         histograms = format_histograms("lock", {"commit": self.commit_ms})
         plain_metrics = format_prometheus(
-            "lock", self.as_json(), gauges=GAUGES, labels=labels, descriptions=_DESCRIPTIONS
+            "lock", values, gauges=GAUGES, labels=labels, descriptions=_DESCRIPTIONS
         )
         return plain_metrics + histograms
 
@@ -85,4 +72,4 @@ _DESCRIPTIONS = {
     "Requests with wait=0 do not count either, nor do callers that wait for another caller of "
     "their own client",
 }
-PLAIN_METRICS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")
+_COUNTERS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")

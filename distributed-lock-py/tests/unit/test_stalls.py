@@ -20,7 +20,7 @@ def test_long_queue_does_not_hide_the_stall_of_another_lock():
 
 def test_lock_name_is_escaped_for_prometheus():
     name = 'a"} 1\n\\ é{'
-    text = Metrics(stalled_seconds={name: 20}).as_prometheus().decode()
+    text = Metrics().as_prometheus({"stalled_seconds": {name: 20}}).decode()
     families = {family.name: family for family in text_string_to_metric_families(text)}
     (sample,) = families["lock_stalled_seconds"].samples
     assert (sample.labels, sample.value) == ({"lock": name}, 20)

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from typing import Literal
 
 from msgspec import UNSET
+from msgspec.structs import asdict
 
-from lock_manager.api.response_schemas import MemberStatus, NodeStatus
+from lock_manager.api.response_schemas import MemberStatus, NodeMetrics, NodeStatus
 from lock_manager.config import Config
 from lock_manager.core.raft import (
     Role,
@@ -113,30 +114,27 @@ class NodeMonitor:
 
     def metrics_json(self) -> dict[str, object]:
         """Return the metrics as a JSON object."""
-        return self._refresh_metrics().as_json()
+        metrics = NodeMetrics(
+            **self._metrics.counters(),
+            **self._links.metrics(),
+            disk_scans=self._store.scan_count,
+            disk_damage_found=self._store.damage_count + self._store.replaces_damaged_store,
+            is_leader=int(self._core.is_leader),
+            term=self._core.term,
+            applied_index=self._state.index,
+            locks=len(self._state.machine.table.locks),
+            waiters=len(self._state.machine.table.waiters),
+            disk_slow=int(self._disk.is_slow),
+            disk_full=int(self._disk.is_full),
+            repairing=int(self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting),
+            stalled_seconds=self._stalls.longest() if self._core.is_leader else {},
+            latency_ms={"commit": self._metrics.commit_ms.percentiles()},
+        )
+        return asdict(metrics)
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        return self._refresh_metrics().as_prometheus()
-
-    def _refresh_metrics(self) -> Metrics:
-        """Update the gauges and the peer counters, and return the metrics."""
-        metrics = self._metrics
-        metrics.is_leader = int(self._core.is_leader)
-        metrics.term = self._core.term
-        metrics.applied_index = self._state.index
-        metrics.locks = len(self._state.machine.table.locks)
-        metrics.waiters = len(self._state.machine.table.waiters)
-        metrics.stalled_seconds = self._stalls.longest() if self._core.is_leader else {}
-        metrics.disk_slow = int(self._disk.is_slow)
-        metrics.disk_full = int(self._disk.is_full)
-        metrics.repairing = int(
-            self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting
-        )
-        metrics.disk_scans = self._store.scan_count
-        metrics.disk_damage_found = self._store.damage_count + self._store.replaces_damaged_store
-        self._links.update_metrics(metrics)
-        return metrics
+        return self._metrics.as_prometheus(self.metrics_json())
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node is not ready, or `None` if it is ready."""

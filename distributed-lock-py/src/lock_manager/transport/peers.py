@@ -19,7 +19,6 @@ from aiohttp import web
 
 from lock_manager.core.peer_registry import Hello, Rejection
 from lock_manager.core.raft import Message
-from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.config.cluster_secret import ClusterSecret
 from lock_manager.vendor.nodekit.http.auth import Tokens, access_digests
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -196,12 +195,14 @@ class PeerTransport:
         ):
             self._on_peers_unreachable()
 
-    def update_metrics(self, metrics: Metrics) -> None:
-        """Copy the link counters to `metrics`."""
-        metrics.peers_connected = len(self._links.outgoing)
-        metrics.peer_frames_sent = self._links.frames_sent
-        metrics.peer_messages_sent = self._links.messages_sent
-        metrics.peer_messages_dropped = self._links.dropped
+    def metrics(self) -> dict[str, int]:
+        """Return the metrics of the links, by name."""
+        return {
+            "peers_connected": len(self._links.outgoing),
+            "peer_frames_sent": self._links.frames_sent,
+            "peer_messages_sent": self._links.messages_sent,
+            "peer_messages_dropped": self._links.dropped,
+        }
 
     async def stop(self) -> None:
         """Send the queued messages on connected links, and then close all links."""
