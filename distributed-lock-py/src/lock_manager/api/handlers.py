@@ -70,17 +70,10 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
+# The frequent requests reuse their decoders. The others use `_parse_body`.
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
-_withdraw_decoder = msgspec.json.Decoder(WithdrawBody)
 _release_decoder = msgspec.json.Decoder(ReleaseBody)
-_release_all_decoder = msgspec.json.Decoder(ReleaseAllBody)
 _keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
-_force_release_decoder = msgspec.json.Decoder(ForceReleaseBody)
-_transfer_decoder = msgspec.json.Decoder(TransferBody)
-_members_decoder = msgspec.json.Decoder(MembersBody)
-_recover_decoder = msgspec.json.Decoder(RecoverBody)
-_raise_tokens_decoder = msgspec.json.Decoder(RaiseTokensBody)
-_restore_decoder = msgspec.json.Decoder(RestoreBody)
 _encode = msgspec.json.Encoder().encode
 
 T = TypeVar("T")
@@ -190,7 +183,7 @@ class Handlers:
 
     def withdraw(self, request: Request) -> None:
         """Handle `POST /withdraw`."""
-        body = json_body.decode(request.body, _withdraw_decoder)
+        body = _parse_body(request, WithdrawBody)
         client_id = check_name(body.client_id, "client_id")
         self._submit(request, Withdraw(client_id, check_name(body.request_id, "request_id")))
 
@@ -200,7 +193,7 @@ class Handlers:
 
     def release_all(self, request: Request) -> None:
         """Handle `POST /release_all`."""
-        body = json_body.decode(request.body, _release_all_decoder)
+        body = _parse_body(request, ReleaseAllBody)
         self._submit(request, ReleaseAll(check_name(body.client_id, "client_id")))
 
     def keepalive(self, request: Request) -> None:
@@ -209,7 +202,7 @@ class Handlers:
 
     def force_release(self, request: Request) -> Any:
         """Handle `POST /admin/force_release`. Return a coroutine if the request is forwarded."""
-        body = json_body.decode(request.body, _force_release_decoder)
+        body = _parse_body(request, ForceReleaseBody)
         name = check_name(body.lock_name, "lock_name")
         try:
             CommandResponder(self._service, self._router, request, None).submit(
@@ -331,13 +324,13 @@ class Handlers:
 
     async def transfer(self, request: Request) -> None:
         """Handle `POST /admin/transfer`."""
-        body = json_body.decode(request.body, _transfer_decoder)
+        body = _parse_body(request, TransferBody)
         leader_id = await self._service.admin.transfer(body.target)
         request.respond(_encode(TransferResult("transferred", leader_id)))
 
     async def members(self, request: Request) -> None:
         """Handle `POST /admin/members`."""
-        body = json_body.decode(request.body, _members_decoder)
+        body = _parse_body(request, MembersBody)
         admin = self._service.admin
         if body.action == "remove":
             position = await admin.remove(body.id, force=body.force)
@@ -352,13 +345,13 @@ class Handlers:
 
     async def recover(self, request: Request) -> None:
         """Handle `POST /admin/recover`."""
-        body = json_body.decode(request.body, _recover_decoder)
+        body = _parse_body(request, RecoverBody)
         remaining, min_token = await self._service.admin.recover(body.lost, body.min_fencing_token)
         request.respond(_encode(RecoverResult("recovered", remaining, min_token)))
 
     async def raise_tokens(self, request: Request) -> None:
         """Handle `POST /admin/raise_tokens`."""
-        body = json_body.decode(request.body, _raise_tokens_decoder)
+        body = _parse_body(request, RaiseTokensBody)
         await self._service.confirm_read(allow_empty=True)
         machine, _ = self._service.state_and_time()
         token_floor = choose_token_floor(machine.table.last_token, body.min_fencing_token)
@@ -375,10 +368,14 @@ class Handlers:
 
     def restore(self, request: Request) -> None:
         """Handle `POST /admin/restore`."""
-        self._submit(request, restore_command(json_body.decode(request.body, _restore_decoder)))
+        self._submit(request, restore_command(_parse_body(request, RestoreBody)))
 
 
 _LINEARIZABLE = ConsistencyQuery()
+
+
+def _parse_body(request: Request, struct: type[T]) -> T:
+    return json_body.decode(request.body, msgspec.json.Decoder(struct))
 
 
 def _parse_field(field: str, parse: Callable[[str], T], value: str | None) -> T:
