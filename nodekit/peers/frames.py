@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Callable
 from typing import cast
 
+from ..system.tasks import set_result_if_pending
+
 MAX_HEAD_BYTES = 8192
 _PREFIX_BYTES = 4
 _HEARTBEAT = bytes(_PREFIX_BYTES)
@@ -65,8 +67,7 @@ class FrameStream(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Resolve `closed` and call `on_lost`."""
         self.transport = None
-        if not self.closed.done():
-            self.closed.set_result(None)
+        set_result_if_pending(self.closed, None)
         self._on_lost(exc)
 
     def pause_writing(self) -> None:

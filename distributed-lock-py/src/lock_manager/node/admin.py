@@ -25,6 +25,7 @@ from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import leadership_lost_error
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.system.tasks import fail_pending
 
 log = logging.getLogger(__name__)
 
@@ -305,9 +306,7 @@ class AdminOperations:
     def on_leadership_lost(self) -> None:
         """Fail all pending membership changes. Their outcome is unknown."""
         error = leadership_lost_error(definite=False)
-        for _, future in self._changes.values():
-            if not future.done():
-                future.set_exception(error)
+        fail_pending((change.future for change in self._changes.values()), error)
         self._changes.clear()
 
     def _require_leader(self) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from lock_manager.vendor.nodekit.system.tasks import fail_pending, set_result_if_pending
+
 
 class PendingReads:
     """The reads that are waiting for this node's leadership to be confirmed.
@@ -44,15 +46,12 @@ class PendingReads:
         for index, read_id in self._confirmed:
             if index <= applied_index:
                 for future in self._in_flight.pop(read_id, ()):
-                    if not future.done():
-                        future.set_result(None)
+                    set_result_if_pending(future, None)
         self._confirmed = [row for row in self._confirmed if row[0] > applied_index]
 
     def reject(self, read_id: int, error: Exception) -> None:
         """Fail the reads that share `read_id`."""
-        for future in self._in_flight.pop(read_id, ()):
-            if not future.done():
-                future.set_exception(error)
+        fail_pending(self._in_flight.pop(read_id, ()), error)
 
     def reject_all(self, error: Exception) -> None:
         """Fail all reads."""

@@ -15,6 +15,7 @@ import asyncio
 
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.views import HoldersView, holders_view
+from lock_manager.vendor.nodekit.system.tasks import fail_pending, set_result_if_pending
 
 
 class Watches:
@@ -55,13 +56,10 @@ class Watches:
             for listener, version in list(self._listeners.get(lock_name, {}).items()):
                 if version != view.version:
                     self.discard(lock_name, listener)
-                    if not listener.done():
-                        listener.set_result(view)
+                    set_result_if_pending(listener, view)
 
     def fail_all(self, error: Exception) -> None:
         """Fail all watches, because this node may no longer learn of changes."""
         for listeners in self._listeners.values():
-            for listener in listeners:
-                if not listener.done():
-                    listener.set_exception(error)
+            fail_pending(listeners, error)
         self._listeners.clear()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, dispose
+from lock_manager.vendor.nodekit.system.tasks import fail_pending, set_result_if_pending
 
 STEP_PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
 
@@ -70,9 +71,7 @@ class SnapshotManager:
         if self._writer is not None:
             self._writer.close()
         self._writer = None
-        for future in (*self._captures, *self._next_captures):
-            if not future.done():
-                future.set_exception(SnapshotAbandonedError())
+        fail_pending((*self._captures, *self._next_captures), SnapshotAbandonedError())
         self._captures, self._next_captures = [], []
 
     def _write_step(self, writer: SnapshotWriter) -> None:
@@ -91,8 +90,7 @@ class SnapshotManager:
         self._writer = None
         captures, self._captures = self._captures, []
         for future in captures:
-            if not future.done():
-                future.set_result(data)
+            set_result_if_pending(future, data)
         if self._next_captures:
             self.start_writing(writer.machine)
         self._on_encoded(writer.index, data)
