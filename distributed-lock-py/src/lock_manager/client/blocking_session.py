@@ -64,13 +64,11 @@ class ThreadClaim(CallerClaim):
         self.thread_id = threading.get_ident()
         self.reserved_ids: list[str] = []
 
-    @property
-    def cancel_check(self) -> Callable[[], None]:
-        """The check that a waiting thread must poll, because a thread cannot be canceled."""
-        return self.check_canceled
-
     def check_canceled(self) -> None:
-        """Raise `RuntimeError` if the client was closed while the caller was waiting."""
+        """Raise `RuntimeError` if the client was closed while the caller was waiting.
+
+        A waiting thread must poll this check, because a thread cannot be canceled.
+        """
         if self.is_ended:
             raise client_closed()
 

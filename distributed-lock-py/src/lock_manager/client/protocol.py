@@ -91,6 +91,9 @@ class Acquisition:
         request_body: The acquire request, for as long as it may have granted locks.
         rejection: The response to that request, if it was an error.
         lease: The grant, once it has arrived.
+        check_canceled: A function that raises if the attempt must stop, or None if its task is
+            canceled instead. A request with such a function wakes several times per second.
+            Thousands of waiting tasks that did so would saturate the event loop.
     """
 
     holds_other_locks = False
@@ -101,6 +104,7 @@ class Acquisition:
     request_body: dict[str, Any] | None = None
     rejection: Reply | None = None
     lease: Lease | None = None
+    check_canceled: Callable[[], None] | None = None
 
     def __init__(self, spec: LockSpec, client_id: str) -> None:
         self.spec = spec
@@ -128,15 +132,6 @@ class Acquisition:
         if self.request is not None:
             self.request.close(status)
 
-    @property
-    def cancel_check(self) -> Callable[[], None] | None:
-        """A function that raises if the attempt must stop, or None if its task is canceled instead.
-
-        A request with such a function wakes several times per second. Thousands of waiting tasks
-        that did so would saturate the event loop.
-        """
-        return None
-
 
 class LockProtocol:
     """The lock operations on one `Cluster`.
@@ -163,7 +158,7 @@ class LockProtocol:
         if wait_ms is None and not self.cluster.has_responded:
             # Report a wrong URL after the usual timeout, instead of retrying it forever.
             await self.cluster.get(
-                "/status", {}, timeout_s=self._timeout_s, check_canceled=acquisition.cancel_check
+                "/status", {}, timeout_s=self._timeout_s, check_canceled=acquisition.check_canceled
             )
         deadline_s = math.inf if wait_ms is None else self._now() + wait_ms / 1000
         remaining_ms = math.inf if wait_ms is None else wait_ms
@@ -217,7 +212,7 @@ class LockProtocol:
                 body,
                 wait_s=wait_ms / 1000,
                 timeout_s=self._timeout_s,
-                check_canceled=acquisition.cancel_check,
+                check_canceled=acquisition.check_canceled,
                 on_send=on_send,
             )
         except Unavailable as error:
