@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -113,9 +113,7 @@ def format_histograms(prefix: str, latencies: Mapping[str, Latency]) -> bytes:
 
 def format_families(families: Iterable[Metric]) -> bytes:
     """Format metric families in the Prometheus text format."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_FixedCollector(families))
-    return generate_latest(registry)
+    return generate_latest(_FixedCollector(families))
 
 
 def format_readiness(is_ready: bool) -> bytes:

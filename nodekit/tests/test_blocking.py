@@ -19,7 +19,6 @@ import pytest
 
 from nodekit.client.runtime.blocking import (
     Blocking,
-    identity,
     run,
     signature_of,
     submit,
@@ -72,7 +71,7 @@ class BlockingClient(Blocking[Client]):
 
     greet = wrap_coroutine(Client.greet)
     disconnect = wrap_coroutine(Client.disconnect)
-    count = wrap_iterator(Client.count, identity)
+    count = wrap_iterator(Client.count, lambda number: number)
 
 
 @pytest.fixture
