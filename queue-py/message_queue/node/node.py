@@ -87,7 +87,6 @@ from message_queue.node.routing.routing import ORDERED_RETRY_S, Router
 from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
-from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.integrity import anchors
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import RecoveryResult
@@ -154,7 +153,7 @@ class QueueNode:
             fsync=Fsync(config.fsync),
             on_durable=self._on_durable,
             on_halt=self._halt,
-            on_blocked=self._on_space_changed,
+            on_space_changed=self._on_space_changed,
             on_damage=self.report_damage,
             on_damaged_segment=lambda segment: self.disk.on_damaged_segment(segment),
             has_moved=data_dir.has_moved,
@@ -665,7 +664,7 @@ class QueueNode:
 
     # --- The local disk ---------------------------------------------------------------------------
 
-    def _on_space_changed(self, _: WriteBlockReason | None) -> None:
+    def _on_space_changed(self) -> None:
         # The log calls this in the middle of a step. Before `start`, the first tick does the same.
         if self.tasks.running:
             asyncio.get_running_loop().call_soon(self.scheduler.step, self._update_disk_state)

@@ -26,7 +26,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec import Struct
 
@@ -45,17 +45,6 @@ _pack_32_bits: Final = struct.Struct("I").pack
 _pack_64_bits: Final = struct.Struct("Q").pack
 FRAME_BYTES: Final = 64
 """The estimated size of a put's meta and its share of the frame, besides its body and its extra."""
-
-
-class Location(NamedTuple):
-    """The location of a put in the log, and what the index knows about it."""
-
-    locator: int
-    body_bytes: int
-    plain: PlainMeta | None
-    """The queue, priority and time of a plain message, or None for any other put."""
-    meta: bytes
-    """For any other put, its meta without the pass-through fields."""
 
 
 class QueueNameTable:
@@ -287,23 +276,6 @@ class Index:
                 usage.puts += count
                 usage.bytes += sum(block_sizes) + count * FRAME_BYTES
             lsn += count
-
-    def get(self, partition: int, lsn: int) -> Location | None:
-        """Return the location of a put, or None if it is not indexed."""
-        indexed_row = self.row(partition, lsn)
-        if indexed_row is None:
-            return None
-        block, position = indexed_row
-        locator = block.frames[position] << 32 | block.lengths[position]
-        kind = block.kinds[position]
-        if not kind:
-            return Location(
-                locator, block.sizes[position], None, (block.extras or {})[block.rows[position]]
-            )
-        plain = PlainMeta(
-            self.names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, block.times[position]
-        )
-        return Location(locator, block.sizes[position], plain, b"")
 
     def locator(self, partition: int, lsn: int) -> int | None:
         """Return the locator of a put's frame, or None if the put is not indexed."""

@@ -128,7 +128,7 @@ class SegmentLog(Generic[T]):
         on_durable: Called with the records that have been stored, in order.
         on_halt: Called at most once, with a reason. Nothing is reported afterward, and the process
             must exit.
-        on_blocked: Called with `block_reason` whenever the state of `space` changes.
+        on_space_changed: Called whenever the state of `space` changes.
         has_moved: Returns whether the data directory was moved or unmounted, so that it may return.
         reserve_bytes: The size of the reserve file.
     """
@@ -141,7 +141,7 @@ class SegmentLog(Generic[T]):
         fsync: Fsync,
         on_durable: Callable[[list[WrittenRecord[T]]], None],
         on_halt: Callable[[str], None],
-        on_blocked: Callable[[WriteBlockReason | None], None],
+        on_space_changed: Callable[[], None],
         has_moved: Callable[[], bool] = lambda: False,
         reserve_bytes: int = RESERVE_BYTES,
     ) -> None:
@@ -163,7 +163,6 @@ class SegmentLog(Generic[T]):
         self._fsync = fsync
         self._on_durable = on_durable
         self._on_halt = on_halt
-        self._on_blocked = on_blocked
         self._waiting: list[tuple[bytes, T]] = []
         self._wake = asyncio.Event()
         self._file: AsyncFileIO | None = None
@@ -200,7 +199,7 @@ class SegmentLog(Generic[T]):
         self._read_thread = ThreadPoolExecutor(1, thread_name_prefix="log-reader")
         self._extent = ExtentRecorder(directory, self.segment_ends)
         self.space = DiskSpace(
-            directory, reserve_bytes, segment_bytes, self._read_thread, self._on_space_changed
+            directory, reserve_bytes, segment_bytes, self._read_thread, on_space_changed
         )
 
     async def start(
@@ -646,9 +645,6 @@ class SegmentLog(Generic[T]):
         if not self._halted:
             self._halted = True
             self._on_halt(reason)
-
-    def _on_space_changed(self) -> None:
-        self._on_blocked(self.space.block_reason)
 
     # Periodic work
 

@@ -39,8 +39,7 @@ from message_queue.core.messages import (
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
-from message_queue.storage.disk_space import WriteBlockReason
-from message_queue.storage.index import Location, PartitionIndexView
+from message_queue.storage.index import PartitionIndexView
 from message_queue.storage.integrity.scan import scan_periodically
 from message_queue.storage.log import Fsync, SegmentLog, WrittenRecord
 from message_queue.storage.records import (
@@ -119,7 +118,7 @@ class Store:
         fsync: Fsync,
         on_durable: Callable[[int], None],
         on_halt: Callable[[str], None],
-        on_blocked: Callable[[WriteBlockReason | None], None],
+        on_space_changed: Callable[[], None],
         on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None,
         on_damaged_segment: Callable[[int], None] = lambda _segment: None,
         has_moved: Callable[[], bool] = lambda: False,
@@ -143,7 +142,7 @@ class Store:
             fsync=fsync,
             on_durable=self._on_written,
             on_halt=self._on_log_halted,
-            on_blocked=on_blocked,
+            on_space_changed=on_space_changed,
             has_moved=has_moved,
         )
         self._frames = _FrameCache()
@@ -318,10 +317,6 @@ class Store:
         return PartitionIndexView(self._index, partition)
 
     # Bodies
-
-    def location(self, partition: int, epoch: int, seq: int) -> Location | None:
-        """Return the location of a put, or None if it is not held or not yet on disk."""
-        return self._index.get(partition, pack_lsn(epoch, seq))
 
     async def read(
         self, partition: int, lsns: Sequence[tuple[int, int]]

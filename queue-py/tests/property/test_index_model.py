@@ -24,7 +24,13 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
-from message_queue.storage.index import FRAME_BYTES, Index, PartitionIndexView
+from message_queue.storage.index import (
+    BLOCK_BITS,
+    BLOCK_SIZE,
+    FRAME_BYTES,
+    Index,
+    PartitionIndexView,
+)
 from message_queue.storage.segments import pack_locator, segment_of
 from message_queue.storage.snapshot import MAGIC, SnapshotEnd, encode, pages, parse
 
@@ -97,19 +103,20 @@ class IndexMachine(RuleBasedStateMachine):
 
     @invariant()
     def matches_model(self) -> None:
-        index = self.index
+        index, view = self.index, PartitionIndexView(self.index, 7)
         assert list(index.lsns(7)) == sorted(self.model)
         assert index.count() == len(self.model)
         live: dict[int, tuple[int, int]] = {}
         for lsn, (locator, meta, size) in self.model.items():
-            location = index.get(7, lsn)
-            assert location is not None
-            assert location.locator == locator == index.locator(7, lsn)
-            assert location.body_bytes == size
-            reduced_meta = reduce_meta(meta)
-            assert reduced_meta == (location.plain if location.plain is not None else location.meta)
+            assert index.locator(7, lsn) == locator
+            assert view.sizes(lsn, 1)[0] == size
+            entry = view.index_entry(lsn)
+            plain = entry and PlainMeta(entry.queue, entry.priority, entry.enqueued_ms)
+            extras = index.blocks(7)[lsn >> BLOCK_BITS].extras or {}
+            extra = b"" if plain else extras[lsn % BLOCK_SIZE]
+            assert reduce_meta(meta) == (plain or extra)
             puts, total = live.get(segment_of(locator), (0, 0))
-            live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES + len(location.meta)
+            live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES + len(extra)
         assert {segment: (usage.puts, usage.bytes) for segment, usage in index.live.items()} == live
         queue_names = {
             reduced.queue

@@ -47,7 +47,7 @@ class StoreHarness:
             fsync=Fsync.NEVER,
             on_durable=self.on_durable,
             on_halt=pytest.fail,
-            on_blocked=lambda _: None,
+            on_space_changed=lambda: None,
             on_damage=lambda partition, lost: self.damage.append((partition, lost)),
         )
         await self.store.open()

@@ -99,7 +99,7 @@ class SoloNode:
             fsync=Fsync.NEVER,
             on_durable=self.on_durable,
             on_halt=pytest.fail,
-            on_blocked=lambda _: None,
+            on_space_changed=lambda: None,
         )
         await self.store.open()
 

@@ -134,15 +134,15 @@ def _is_dead_letter(meta: MessageMeta) -> bool:
 def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
     """Return the held LSNs in a range, up to the limits of one page."""
     store, partition = leader.store, leader.partition
+    index_view = store.index_view(partition)
     lsns: list[int] = []
     size = 0
     for epoch, first, last in store.states[partition].held.after(*unpack_lsn(after), MAX_BATCH):
-        for seq in range(first, last + 1):
-            if pack_lsn(epoch, seq) > upto or size >= PAGE_BYTES:
+        for lsn in range(pack_lsn(epoch, first), pack_lsn(epoch, last) + 1):
+            if lsn > upto or size >= PAGE_BYTES:
                 return lsns
-            location = store.location(partition, epoch, seq)
-            size += location.body_bytes if location is not None else 0
-            lsns.append(pack_lsn(epoch, seq))
+            size += index_view.sizes(lsn, 1)[0]
+            lsns.append(lsn)
     return lsns
 
 

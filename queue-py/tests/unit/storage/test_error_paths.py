@@ -42,7 +42,7 @@ class LogHarness:
             fsync=fsync,
             on_durable=lambda records: self.reports.put_nowait(records[-1].locator),
             on_halt=lambda _: self.reports.put_nowait(HALTED),
-            on_blocked=lambda _: None,
+            on_space_changed=lambda: None,
             has_moved=lambda: self.has_moved,
             reserve_bytes=64 << 10,
         )
@@ -330,7 +330,7 @@ async def test_flush_raises_once_the_log_has_halted(tmp_path: Path) -> None:
         fsync=Fsync.ALWAYS,
         on_durable=lambda _: None,
         on_halt=reasons.append,
-        on_blocked=lambda _: None,
+        on_space_changed=lambda: None,
     )
     await store.open()
     asyncio.get_running_loop().call_soon(store.log.halt, "the disk has failed")

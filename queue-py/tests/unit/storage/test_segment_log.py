@@ -42,7 +42,7 @@ class Harness:
             fsync=fsync,
             on_durable=self.durable.extend,
             on_halt=self.halts.append,
-            on_blocked=self.block_reasons.append,
+            on_space_changed=lambda: self.block_reasons.append(self.log.block_reason),
             reserve_bytes=64 * 1024,
         )
 

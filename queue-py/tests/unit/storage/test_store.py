@@ -32,9 +32,8 @@ async def test_persisted_records_survive_restart(tmp_path: Path) -> None:
     assert reopened.store.states[3].status is ReplicaStatus.VOTER
     assert await reopened.bodies(3) == before
     assert sorted(before) == [1, 3, 4, 6, 7, 8, 9, 10]
-    location = reopened.store.location(3, EPOCH, 4)
-    assert location is not None
-    assert location.meta == b"meta 4"
+    chunk = reopened.store.index_view(3).describe_chunk(EPOCH, 0, 1 << 4)
+    assert [meta for _, meta, _ in chunk.others] == [b"meta 4"]
     await reopened.store.close()
 
 
@@ -44,7 +43,7 @@ async def test_put_acked_before_write_is_not_indexed(tmp_path: Path) -> None:
     harness.persist(puts(1, 1, 1))
     harness.persist(ack(1, 2, 1))
     await harness.wait_durable()
-    assert harness.store.location(1, EPOCH, 1) is None
+    assert harness.store.index_view(1).describe_chunk(EPOCH, 0, 1 << 1).missing == 1 << 1
     assert harness.store.stats()["stored_records"] == 0
     await harness.store.close()
 
