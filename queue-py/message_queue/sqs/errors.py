@@ -67,6 +67,21 @@ def invalid_value(value: object, parameter: str, reason: str) -> SqsError:
     )
 
 
+def check_range(
+    value: int | None,
+    parameter: str,
+    low: int,
+    high: int,
+    reason: str = "Must be between {low} and {high}.",
+) -> None:
+    """Raise `SqsError` if a parameter is present and not between `low` and `high`, inclusive.
+
+    `reason` is a template, because SQS words the error differently for each parameter.
+    """
+    if value is not None and not low <= value <= high:
+        raise invalid_value(value, parameter, reason.format(low=low, high=high))
+
+
 def missing_parameter(parameter: str) -> SqsError:
     """Return the error for a missing parameter."""
     return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")

@@ -29,6 +29,7 @@ from message_queue.core.ids import message_uuid, parse_id, untag_lsn
 from message_queue.core.operations import NewMessage
 from message_queue.sqs.errors import (
     SqsError,
+    check_range,
     invalid_parameter,
     invalid_value,
     message_too_long,
@@ -190,9 +191,8 @@ def _resolve_delay_ms(seconds: int, options: QueueOptions) -> int:
     """Validate a message's `DelaySeconds`, and return the effective delay in milliseconds."""
     if options.is_fifo and seconds:
         raise invalid_value(seconds, "DelaySeconds", _WRONG_QUEUE_TYPE)
-    if not 0 <= seconds <= MAX_DELAY_S:
-        reason = f"DelaySeconds must be >= 0 and <= {MAX_DELAY_S}."
-        raise invalid_value(seconds, "DelaySeconds", reason)
+    reason = "DelaySeconds must be >= {low} and <= {high}."
+    check_range(seconds, "DelaySeconds", 0, MAX_DELAY_S, reason)
     return options.delay_ms if options.is_fifo else seconds * 1000
 
 

@@ -26,6 +26,7 @@ from message_queue.core.pass_through import (
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import (
     SqsError,
+    check_range,
     invalid_parameter,
     invalid_value,
     no_such_queue,
@@ -116,9 +117,7 @@ class MoveTaskActions:
                 reason = "It must be another queue of the same type as the source."
                 raise invalid_value(target, "DestinationArn", reason)
         rate = params.MaxNumberOfMessagesPerSecond
-        if rate is not None and not 1 <= rate <= MAX_RATE:
-            reason = f"Must be between 1 and {MAX_RATE}."
-            raise invalid_value(rate, "MaxNumberOfMessagesPerSecond", reason)
+        check_range(rate, "MaxNumberOfMessagesPerSecond", 1, MAX_RATE)
         targets = await self._cache.dead_letter_queues()
         # The source of a default dead-letter queue is not listed once it has been forgotten.
         if queue not in targets.values() and not queue.endswith(DEAD_SUFFIX):
@@ -152,9 +151,7 @@ class MoveTaskActions:
     async def list_tasks(self, request: SqsRequest, params: ListMessageMoveTasks) -> None:
         """Handle `ListMessageMoveTasks`."""
         queue = attributes.queue_from_arn(params.SourceArn)
-        if not 1 <= params.MaxResults <= MAX_TASKS:
-            reason = f"Must be between 1 and {MAX_TASKS}."
-            raise invalid_value(params.MaxResults, "MaxResults", reason)
+        check_range(params.MaxResults, "MaxResults", 1, MAX_TASKS)
         tasks = _load_tasks(await self._require_queue(request, queue, "SourceArn"))[
             : params.MaxResults
         ]

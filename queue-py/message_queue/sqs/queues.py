@@ -14,6 +14,7 @@ from message_queue.core.operations import Purge
 from message_queue.sqs import attributes, protections
 from message_queue.sqs.errors import (
     SqsError,
+    check_range,
     invalid_parameter,
     invalid_value,
     missing_parameter,
@@ -227,8 +228,7 @@ def _build_page(
     request: SqsRequest, field: str, names: list[str], limit: int | None, token: str
 ) -> dict[str, object]:
     """Return one page of the URLs of the queues in `names` that the caller may use."""
-    if limit is not None and not 1 <= limit <= MAX_LIST_RESULTS:
-        raise invalid_value(limit, "MaxResults", f"Must be between 1 and {MAX_LIST_RESULTS}.")
+    check_range(limit, "MaxResults", 1, MAX_LIST_RESULTS)
     page, next_token = split_page(filter(request.covers, names), limit or MAX_LIST_RESULTS, token)
     result: dict[str, object] = {field: [request.queue_url(name) for name in page]} if page else {}
     # As in SQS, only a request with MaxResults receives a token.

@@ -33,7 +33,14 @@ from message_queue.sqs.batches import (
     check_entries,
     error_entry,
 )
-from message_queue.sqs.errors import SqsError, bad_receipt, invalid_value, require_ok, to_sqs_error
+from message_queue.sqs.errors import (
+    SqsError,
+    bad_receipt,
+    check_range,
+    invalid_value,
+    require_ok,
+    to_sqs_error,
+)
 from message_queue.sqs.messages import (
     AttributeSelection,
     DeliveredMessage,
@@ -55,6 +62,7 @@ from message_queue.sqs.schemas import (
 MAX_MESSAGES: Final = 10
 MAX_WAIT_S: Final = 20
 MAX_VISIBILITY_S: Final = MAX_VISIBILITY_MS // 1000
+_RANGE_REASON: Final = "Must be between {low} and {high}, if provided."
 
 
 class ReceiptHandle(NamedTuple):
@@ -215,9 +223,8 @@ class ReceiveActions:
 
     async def _extend(self, queue: str, handle: str, seconds: int) -> None:
         """Set the remaining lease time of one delivery, or raise `SqsError`."""
-        if not 0 <= seconds <= MAX_VISIBILITY_S:
-            reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
-            raise invalid_value(seconds, "VisibilityTimeout", reason)
+        reason = "VisibilityTimeout must be an integer between {low} and {high}."
+        check_range(seconds, "VisibilityTimeout", 0, MAX_VISIBILITY_S, reason)
         partition, lsn, receipt = parse_handle(handle, queue)
         operation = Extend(partition, lsn, receipt, seconds * 1000, queues=(queue,))
         response = await self._service.execute(operation)
@@ -244,20 +251,14 @@ class ReceiveActions:
 def _build_consume(
     request: SqsRequest, queue: str, params: ReceiveMessage, options: QueueOptions
 ) -> Consume:
-    if not 1 <= params.MaxNumberOfMessages <= MAX_MESSAGES:
-        reason = f"Must be between 1 and {MAX_MESSAGES}, if provided."
-        raise invalid_value(params.MaxNumberOfMessages, "MaxNumberOfMessages", reason)
-    wait_ms, visibility_ms = options.wait_ms, None
-    if params.WaitTimeSeconds is not None:
-        if not 0 <= params.WaitTimeSeconds <= MAX_WAIT_S:
-            reason = f"Must be >= 0 and <= {MAX_WAIT_S}, if provided."
-            raise invalid_value(params.WaitTimeSeconds, "WaitTimeSeconds", reason)
-        wait_ms = params.WaitTimeSeconds * 1000
-    if params.VisibilityTimeout is not None:
-        if not 0 <= params.VisibilityTimeout <= MAX_VISIBILITY_S:
-            reason = f"Must be between 0 and {MAX_VISIBILITY_S}, if provided."
-            raise invalid_value(params.VisibilityTimeout, "VisibilityTimeout", reason)
-        visibility_ms = params.VisibilityTimeout * 1000
+    wait_s, visibility_s = params.WaitTimeSeconds, params.VisibilityTimeout
+    check_range(params.MaxNumberOfMessages, "MaxNumberOfMessages", 1, MAX_MESSAGES, _RANGE_REASON)
+    check_range(
+        wait_s, "WaitTimeSeconds", 0, MAX_WAIT_S, "Must be >= {low} and <= {high}, if provided."
+    )
+    check_range(visibility_s, "VisibilityTimeout", 0, MAX_VISIBILITY_S, _RANGE_REASON)
+    wait_ms = options.wait_ms if wait_s is None else wait_s * 1000
+    visibility_ms = None if visibility_s is None else visibility_s * 1000
     ticket = Ticket(name=consumer_name(request.http_request.headers, request.http_request.remote))
     return Consume(
         queue,
