@@ -157,29 +157,6 @@ ONE_OR_MANY: Alternatives = [
 """The two forms of `MessagesBody`."""
 
 
-class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query parameters of `GET /consume`.
-
-    Attributes:
-        queue: The name of the queue. Example: "jobs"
-        max: The maximum number of messages. With this field, the response is a list. Example: 10
-        wait_ms: How long to wait if no message is ready. Example: 1000
-        visibility_ms: How long the messages are leased. The default is the queue's setting.
-            Example: 30000
-        whole_groups: Whether the response may hold several messages of one group, which are then in
-            order.
-        forward: Whether a node that is not the owner forwards the request. Otherwise it responds
-            with 421.
-    """
-
-    queue: Name
-    max: BatchLimit | None = None
-    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
-    visibility_ms: Visibility | None = None
-    whole_groups: bool = False
-    forward: bool = True
-
-
 class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A consume to perform after a successful ack.
 
@@ -198,6 +175,17 @@ class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Visibility | None = None
     whole_groups: bool = False
+
+
+class ConsumeQuery(NextBody, frozen=True, forbid_unknown_fields=True):
+    """Query parameters of `GET /consume`.
+
+    Attributes:
+        forward: Whether a node that is not the owner forwards the request. Otherwise it responds
+            with 421.
+    """
+
+    forward: bool = True
 
 
 class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -543,7 +531,7 @@ def consumer_name(headers: Mapping[str, str], address: str | None) -> str:
     return name[:MAX_CONSUMER_CHARS].encode(errors="replace").decode()
 
 
-def parse_consume(query: ConsumeQuery | NextBody, consumer: str) -> Consume:
+def parse_consume(query: NextBody, consumer: str) -> Consume:
     """Convert a consume query or an ack's `next` into an operation, or raise `ApiError` (400)."""
     return Consume(
         check_name(query.queue, "queue"),
