@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import isfinite
 from typing import Any, get_args
 from urllib.parse import quote
@@ -107,6 +107,14 @@ def call(url: tuple[str, ...], token: Token | None, method: str, path: str, **op
             admin_client.request(
                 url, method, path, token=token, tls=commands.tls_context(), **options
             )
+        )
+
+
+async def find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:
+    """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
+    with suppress(admin_client.RejectedError):
+        return await admin_client.request(
+            url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
         )
 
 

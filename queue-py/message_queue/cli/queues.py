@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import permutations
 from typing import Any
 
@@ -16,6 +15,7 @@ from message_queue.cli.program import (
     call,
     confirm,
     connection_options,
+    find_queue,
     main,
     path_of,
     yes_option,
@@ -280,14 +280,6 @@ def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, 
     terminal.print_table(("queue", "status", "messages"), [response], always_json=as_json)
 
 
-async def _find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:
-    """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
-    with suppress(admin_client.RejectedError):
-        return await admin_client.request(
-            url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
-        )
-
-
 @main.command(short_help="Move dead letters back to their queue.")
 @connection_options
 @commands.as_json
@@ -327,7 +319,7 @@ def redrive(
     body = {"max": limit} if message_id is None else {"id": message_id}
     row = call(url, token, "POST", path_of("queues", queue, "redrive"), body=body)
     total = row["remaining"] + row["messages"]
-    if not total and not commands.run_or_exit(_find_queue(url, token, row["queue"])):
+    if not total and not commands.run_or_exit(find_queue(url, token, row["queue"])):
         call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     last_progress_s = time.monotonic()
     with progress.bar("Redriving") as update_progress:

@@ -16,13 +16,12 @@ from message_queue.cli.program import (
     Seconds,
     connection_options,
     exit_on_client_error,
+    find_queue,
     main,
-    path_of,
 )
 from message_queue.client.errors import Refused
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.cli.commands import combine_options
-from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
@@ -186,17 +185,9 @@ def _batch_limit(url: tuple[str, ...], token: Token | None, queue: str) -> int:
 
     A queue stores a batch only if all of it fits, so a queue with a `max_length` gets small ones.
     """
-
-    async def fetch_max_length() -> int | None:
-        try:
-            stats = await admin_client.request(
-                url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
-            )
-        except admin_client.RejectedError:  # The produce creates the queue or reports the error.
-            return None
-        return cast("int | None", stats["settings"]["max_length"])
-
-    max_length = commands.run_or_exit(fetch_max_length())
+    # Without statistics, the produce creates the queue or reports the error.
+    stats = commands.run_or_exit(find_queue(url, token, queue))
+    max_length: int | None = stats["settings"]["max_length"] if stats else None
     return min(MAX_BATCH_MESSAGES, max_length // 10 + 1) if max_length else MAX_BATCH_MESSAGES
 
 
