@@ -34,7 +34,10 @@ Each chunk is (epoch, n, bits), where bit i stands for seq n * 1024 + i. Chunks 
 and then by n. A million consecutive sequence numbers take at most 130 KB.
 """
 
-CHUNK_SIZE = 1024
+CHUNK_BITS = 10
+"""A chunk has 1,024 LSNs. No batch of messages crosses a chunk boundary."""
+CHUNK_SIZE = 1 << CHUNK_BITS
+CHUNK_OFFSET_MASK = CHUNK_SIZE - 1
 FULL_CHUNK = (1 << CHUNK_SIZE) - 1
 _first = itemgetter(0)
 

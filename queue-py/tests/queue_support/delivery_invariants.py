@@ -5,8 +5,8 @@ from __future__ import annotations
 from message_queue.core.delivery.message import State
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_state import QueueState
-from message_queue.core.delivery.queue_table import CHUNK_BITS
 from message_queue.core.ids import pack_lsn
+from message_queue.core.sequence_sets import CHUNK_BITS
 from queue_support.delivery_helpers import all_timers, backlog_lsns, cached_lsns
 
 

@@ -37,7 +37,13 @@ from message_queue.core.pass_through import (
     pass_through_of,
     pass_through_values,
 )
-from message_queue.core.sequence_sets import SequenceSet, mask
+from message_queue.core.sequence_sets import (
+    CHUNK_BITS,
+    CHUNK_OFFSET_MASK,
+    CHUNK_SIZE,
+    SequenceSet,
+    mask,
+)
 
 SLOT_BYTES: Final = 48
 """The approximate memory overhead of a waiting message, in addition to its body."""
@@ -48,9 +54,6 @@ A message that was stored on its own has a batch to itself.
 """
 INDEX_ROW_BYTES: Final = 40
 """The approximate memory that the storage index uses for each put."""
-_BLOCK_BITS: Final = 10
-_BLOCK_SIZE: Final = 1 << _BLOCK_BITS
-_OFFSET_MASK: Final = _BLOCK_SIZE - 1
 _UNKNOWN_ENQUEUED_MS: Final = 1 << 62
 """The enqueue time of an unreadable message. It is far in the future, so no retention applies."""
 _first = attrgetter("first")
@@ -350,7 +353,7 @@ class Backlog:
 
         def level_chunks(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
             for epoch, number, bits in level.iter_chunks():
-                base = pack_lsn(epoch, number << _BLOCK_BITS)
+                base = pack_lsn(epoch, number << CHUNK_BITS)
                 if base <= upto and (selected := bits & mask(0, upto - base)):
                     yield base, priority, selected
 
@@ -464,13 +467,13 @@ class WaitingBatches:
         while offset < len(bodies):
             lsn = first + offset
             part: list[bytes | None] = list(
-                bodies[offset : offset + _BLOCK_SIZE - (lsn & _OFFSET_MASK)]
+                bodies[offset : offset + CHUNK_SIZE - (lsn & CHUNK_OFFSET_MASK)]
             )
             batch = WaitingBatch(lsn, meta, part, len(part))
             self.bytes += _shared_bytes(meta)
-            block = self._blocks.get(lsn >> _BLOCK_BITS)
+            block = self._blocks.get(lsn >> CHUNK_BITS)
             if block is None:
-                self._blocks[lsn >> _BLOCK_BITS] = [batch]
+                self._blocks[lsn >> CHUNK_BITS] = [batch]
             elif block[-1].first < lsn:
                 block.append(batch)
             else:
@@ -494,7 +497,7 @@ class WaitingBatches:
 
     def find(self, lsn: int) -> WaitingBatch | None:
         """Return the batch that holds a message's body, or None if the body is only on disk."""
-        block = self._blocks.get(lsn >> _BLOCK_BITS)
+        block = self._blocks.get(lsn >> CHUNK_BITS)
         if block is None:
             return None
         index = bisect_right(block, lsn, key=_first) - 1 if len(block) > 1 else 0
@@ -508,9 +511,9 @@ class WaitingBatches:
 
     def next_batch_start(self, lsn: int) -> int:
         """Return where the next batch after `lsn` starts, or else where the next chunk does."""
-        block = self._blocks.get(lsn >> _BLOCK_BITS, ())
+        block = self._blocks.get(lsn >> CHUNK_BITS, ())
         index = bisect_right(block, lsn, key=_first)
-        return block[index].first if index < len(block) else (lsn | _OFFSET_MASK) + 1
+        return block[index].first if index < len(block) else (lsn | CHUNK_OFFSET_MASK) + 1
 
     def range_end(self, lsn: int) -> int:
         """Return the LSN just past the batch that holds `lsn`, or past its uncached range."""
@@ -519,7 +522,7 @@ class WaitingBatches:
 
     def batches_in_chunk(self, lsn: int) -> int:
         """Return the number of batches in the chunk of `lsn`."""
-        return len(self._blocks.get(lsn >> _BLOCK_BITS, ()))
+        return len(self._blocks.get(lsn >> CHUNK_BITS, ()))
 
     def body_bytes(self, base: int, bits: int) -> int:
         """Return the total body size of the messages in a chunk that `bits` selects."""
@@ -535,7 +538,7 @@ class WaitingBatches:
         if all(indexed_sizes):
             return sum(indexed_sizes)
         # The followers committed some of these before the local disk had them.
-        entries = map(self.entry, compress(range(base, base + _BLOCK_SIZE), selectors))
+        entries = map(self.entry, compress(range(base, base + CHUNK_SIZE), selectors))
         return sum([index_entry.body_bytes for index_entry in entries if index_entry is not None])
 
     # Removing messages
@@ -633,7 +636,7 @@ class WaitingBatches:
 
     def _remove(self, batch: WaitingBatch) -> None:
         self.bytes -= _shared_bytes(batch.meta)
-        key = batch.first >> _BLOCK_BITS
+        key = batch.first >> CHUNK_BITS
         block = self._blocks[key]
         if len(block) == 1:
             del self._blocks[key]
@@ -643,9 +646,9 @@ class WaitingBatches:
     def drop(self, lsns: SequenceSet) -> None:
         """Discard the cached bodies of removed messages, ignoring LSNs that are not cached."""
         for epoch, number, bits in lsns.iter_chunks():
-            base = pack_lsn(epoch, number << _BLOCK_BITS)
+            base = pack_lsn(epoch, number << CHUNK_BITS)
             surviving: list[WaitingBatch] = []
-            for batch in self._blocks.pop(base >> _BLOCK_BITS, ()):
+            for batch in self._blocks.pop(base >> CHUNK_BITS, ()):
                 bodies = batch.bodies
                 removed_bits = bits >> (batch.first - base) & (1 << len(bodies)) - 1
                 if removed_bits.bit_count() == len(bodies):
@@ -662,7 +665,7 @@ class WaitingBatches:
                 else:
                     self.bytes -= _shared_bytes(batch.meta)
             if surviving:
-                self._blocks[base >> _BLOCK_BITS] = surviving
+                self._blocks[base >> CHUNK_BITS] = surviving
 
 
 def _shared_bytes(meta: MessageMeta) -> int:

@@ -12,7 +12,7 @@ implemented only once, for entries. Messages with a group, a delay or a TTL are 
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
+from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import accumulate, islice
@@ -35,6 +35,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.ids import LSN_MASK
 from message_queue.core.operations import Ticket
+from message_queue.core.sequence_sets import CHUNK_BITS
 
 MAX_LEASES = 20_000
 """The maximum number of messages whose leases are shared with followers.
@@ -43,7 +44,6 @@ Any others are redelivered early after a failover, which is cheaper than sharing
 """
 IN_FLIGHT_BYTES: Final = 500
 """The measured memory overhead of a batch, in addition to its bodies."""
-_BLOCK_BITS: Final = 10
 _first = attrgetter("first")
 
 
@@ -171,11 +171,7 @@ class InFlightBatches:
         self.messages += batch.count
         if batch.bodies is not None:
             self.bodies += batch.count
-        block = self._blocks.get(batch.first >> _BLOCK_BITS)
-        if block is None:
-            self._blocks[batch.first >> _BLOCK_BITS] = [batch]
-        else:
-            block.insert(bisect_right(block, batch.first, key=_first), batch)
+        insort(self._blocks.setdefault(batch.first >> CHUNK_BITS, []), batch, key=_first)
 
     def remove(self, batch: InFlightBatch) -> None:
         """Remove a batch that was added before."""
@@ -183,9 +179,9 @@ class InFlightBatches:
         self.messages -= batch.count
         if batch.bodies is not None:
             self.bodies -= batch.count
-        block = self._blocks[batch.first >> _BLOCK_BITS]
+        block = self._blocks[batch.first >> CHUNK_BITS]
         if len(block) == 1:
-            del self._blocks[batch.first >> _BLOCK_BITS]
+            del self._blocks[batch.first >> CHUNK_BITS]
         else:
             del block[bisect_right(block, batch.first, key=_first) - 1]
 
@@ -206,7 +202,7 @@ class InFlightBatches:
 
     def find(self, lsn: int) -> InFlightBatch | None:
         """Return the batch that contains a message, or None."""
-        block = self._blocks.get(lsn >> _BLOCK_BITS)
+        block = self._blocks.get(lsn >> CHUNK_BITS)
         if block is None:
             return None
         index = bisect_right(block, lsn, key=_first) - 1

@@ -27,9 +27,10 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.purges import Purges
 from message_queue.core.delivery.queue_state import QueueState
-from message_queue.core.delivery.queue_table import CHUNK_BITS, QueueTable
+from message_queue.core.delivery.queue_table import QueueTable
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import Ticket
+from message_queue.core.sequence_sets import CHUNK_BITS
 
 SpanVerdict = tuple[int, int, Verdict]
 """The (first LSN, last LSN, verdict) of consecutive messages with the same outcome."""
@@ -417,7 +418,10 @@ class Leases:
             self._delay_retry(queue, entry, lease.delayed_until_ms)
 
     def exhaust(self, lsn: int, attempts: int, reason: str = "") -> None:
-        """Resume dead-lettering a message that the previous leader may already have copied."""
+        """Resume dead-lettering a message that the previous leader may already have copied.
+
+        The message appears in the machine's `dead_letters` after its next `collect`.
+        """
         entry = self._table.get_entry(lsn)
         if entry is None:
             return

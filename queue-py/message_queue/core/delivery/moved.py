@@ -12,13 +12,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from message_queue.core.delivery.queue_table import CHUNK_BITS
 from message_queue.core.replication import SetDraft
+from message_queue.core.sequence_sets import CHUNK_BITS, CHUNK_OFFSET_MASK
 
 MOVED_PREFIX: Final = "moved/"
 MAX_CHUNKS: Final = 256
 """The number of chunks that a partition remembers. Each takes at most 128 bytes in an election."""
-_OFFSET_MASK: Final = (1 << CHUNK_BITS) - 1
 
 
 class MovedMessages:
@@ -29,7 +28,7 @@ class MovedMessages:
         """The bitmaps by chunk number. The one that changed last is at the end."""
 
     def __contains__(self, lsn: int) -> bool:
-        return bool(self._chunks.get(lsn >> CHUNK_BITS, 0) >> (lsn & _OFFSET_MASK) & 1)
+        return bool(self._chunks.get(lsn >> CHUNK_BITS, 0) >> (lsn & CHUNK_OFFSET_MASK) & 1)
 
     def restore_setting(self, key: str, value: bytes) -> None:
         """Restore a stored bitmap. Raise `ValueError` if the key is invalid."""
@@ -40,7 +39,7 @@ class MovedMessages:
         changed: set[int] = set()
         for lsn in lsns:
             number = lsn >> CHUNK_BITS
-            self._chunks[number] = self._chunks.pop(number, 0) | 1 << (lsn & _OFFSET_MASK)
+            self._chunks[number] = self._chunks.pop(number, 0) | 1 << (lsn & CHUNK_OFFSET_MASK)
             changed.add(number)
         for number in list(self._chunks)[:-MAX_CHUNKS]:
             del self._chunks[number]

@@ -10,9 +10,9 @@ from message_queue.core.delivery.backlog import PurgedBacklog
 from message_queue.core.delivery.dispatcher import Dispatcher
 from message_queue.core.delivery.message import SETTLING
 from message_queue.core.delivery.queue_state import QueueState
-from message_queue.core.delivery.queue_table import CHUNK_BITS, QueueTable
+from message_queue.core.delivery.queue_table import QueueTable
 from message_queue.core.delivery.retention import Retention
-from message_queue.core.sequence_sets import SequenceSet
+from message_queue.core.sequence_sets import CHUNK_BITS, SequenceSet
 
 CHUNK_COST = 50
 """The cost of purging a chunk of the backlog, relative to one entry."""

@@ -52,8 +52,6 @@ QUEUE_BYTES = 3400
 MIN_ACTIVATED = 64
 MAX_ACTIVATED = 256
 """Backlog messages are activated in groups of `MIN_ACTIVATED` to `MAX_ACTIVATED`."""
-CHUNK_BITS = 10
-"""A chunk has 1,024 LSNs. No batch crosses a chunk boundary."""
 SLICE_SIZE = 1000
 """The number of entries that one step of a purge or of expiry may process.
 

@@ -28,7 +28,7 @@ from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.pass_through import (
     pass_through_of,
 )
-from message_queue.core.sequence_sets import Spans
+from message_queue.core.sequence_sets import CHUNK_OFFSET_MASK, Spans
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.storage.store import Store
 
@@ -43,7 +43,6 @@ READ_AHEAD_BYTES = 4 << 20
 FETCH_BATCH_SIZE = 1024
 """Maximum number of messages in one fetch, which blocks the event loop for a few milliseconds."""
 MAX_TRACKED_QUEUES = 1000
-_CHUNK_OFFSET_MASK = 1023  # The index divides the LSNs into chunks of 1024.
 StoredPuts = dict[int, tuple[bytes, bytes]]
 """A mapping from LSN to (encoded metadata, body)."""
 Spawn = Callable[[Coroutine[Any, Any, None]], object]
@@ -251,7 +250,7 @@ class ReadAhead:
                 not bodies
                 or lsn != first + len(bodies)
                 or meta != raw_meta
-                or not lsn & _CHUNK_OFFSET_MASK  # A run must not cross a chunk of the index.
+                or not lsn & CHUNK_OFFSET_MASK  # A run must not cross a chunk of the index.
             ):
                 if bodies:
                     table.cache_bodies(queue, first, _decode_message_meta(raw_meta), bodies)
