@@ -205,7 +205,7 @@ class Dispatcher:
     ) -> None:
         """Register a waiting consumer. At most one `Grant` with its token appears in `grants`."""
         queue = self._table.get_or_create_queue(queue_name)
-        queue.waiters[token] = Waiter(token, limit, visibility_ms, prefetch, ticket, whole_groups)
+        queue.waiters[token] = Waiter(limit, visibility_ms, prefetch, ticket, whole_groups)
         self._queue_by_token[token] = queue
 
     def cancel(self, token: int) -> None:

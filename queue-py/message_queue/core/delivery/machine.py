@@ -237,14 +237,6 @@ class PartitionMachine:
             self.queues.leases.restore(lease, now_ms)
         self.collect()
 
-    def exhaust(self, dead_letters: Iterable[tuple[int, int, str]]) -> None:
-        """Resume dead-lettering each (LSN, attempts, reason) that the previous leader was moving.
-
-        The messages appear in `dead_letters` after the next `collect`.
-        """
-        for lsn, attempts, reason in dead_letters:
-            self.queues.leases.exhaust(lsn, attempts, reason)
-
     # Operations
 
     def produce(

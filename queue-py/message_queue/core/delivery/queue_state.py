@@ -32,8 +32,6 @@ _NO_ENTRIES: deque[MessageEntry] = deque(maxlen=0)
 class Waiter(NamedTuple):
     """A consumer in a long poll."""
 
-    token: int
-    """The number that identifies the long poll in its `Grant`."""
     limit: int
     """The maximum number of messages to deliver."""
     visibility_ms: int | None

@@ -159,7 +159,7 @@ def placement(ring: Membership) -> dict[int, tuple[int, ...]]:
     `RING_PARTITION` is replicated on all members.
     """
     positions = [position for position, _ in ring.members]
-    hash_ring = HashRing(positions, ring.virtual_nodes, ring.copies, ring.version)
+    hash_ring = HashRing(positions, ring.virtual_nodes, ring.copies)
     replicas = dict(enumerate(hash_ring.preference))
     replicas[RING_PARTITION] = tuple(positions)
     return replicas
@@ -167,9 +167,7 @@ def placement(ring: Membership) -> dict[int, tuple[int, ...]]:
 
 def before_change(ring: Membership) -> Membership:
     """Return the ring with the members that it had before the current change."""
-    members = dict(ring.members)
+    members = nodes(ring)
     if ring.joining is not None:
         del members[ring.joining]
-    if ring.leaving is not None:
-        members[ring.leaving[0]] = ring.leaving[1]
     return replace(ring, members=tuple(sorted(members.items(), key=lambda item: item[0])))

@@ -39,21 +39,17 @@ class HashRing:
         virtual_nodes: Points on the ring per node. The standard deviation of the load falls with
             its square root.
         replication_factor: Replicas per partition, capped at the number of members.
-        version: Version of the membership that the ring was built from.
     """
 
-    __slots__ = ("_points", "members", "preference", "version", "virtual_nodes")
+    __slots__ = ("_points", "members", "preference", "virtual_nodes")
 
-    def __init__(
-        self, members: Sequence[int], virtual_nodes: int, replication_factor: int, version: int = 1
-    ) -> None:
+    def __init__(self, members: Sequence[int], virtual_nodes: int, replication_factor: int) -> None:
         if not members or len(set(members)) != len(members):
             raise ValueError("a ring needs at least one member and no duplicates")
         if virtual_nodes < 1 or replication_factor < 1:
             raise ValueError("virtual_nodes and replication_factor must be at least 1")
         self.members = tuple(sorted(members))
         self.virtual_nodes = virtual_nodes
-        self.version = version
         self._points = self._place_nodes()
         copies = min(replication_factor, len(self.members))
         self.preference: tuple[tuple[int, ...], ...] = tuple(

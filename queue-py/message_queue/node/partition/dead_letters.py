@@ -422,15 +422,13 @@ class DeadLetterMover:
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
         """Resume the moves that the previous leader recorded in `notes` but did not finish."""
-        machine = self._leader.machine
+        leases = self._leader.machine.queues.leases
         for key, value in notes.items():
             try:
                 if key.startswith(DEAD_LETTER_NOTE) and value:
                     move = _move_decoder.decode(value)
-                    machine.exhaust(
-                        (lsn_from_wire(lsn), attempts, reason or "")
-                        for (lsn, attempts), reason in zip_longest(move.letters, move.reasons)
-                    )
+                    for (lsn, attempts), reason in zip_longest(move.letters, move.reasons):
+                        leases.exhaust(lsn_from_wire(lsn), attempts, reason or "")
                 elif key.startswith(REDRIVE_NOTE) and value:
                     queue = key.removeprefix(REDRIVE_NOTE)
                     task = _redrive_decoder.decode(value)
