@@ -47,12 +47,10 @@ def add_client_internals(client_class: type, message_class: type) -> None:
 
     They are added at run time, so that they appear neither in the reference nor in type hints.
     """
-    for name, member in vars(_ClientInternals).items():
-        if not name.startswith("_"):
-            setattr(client_class, name, member)
-    for name, member in vars(_MessageInternals).items():
-        if not name.startswith("_"):
-            setattr(message_class, name, member)
+    for source, target in ((_ClientInternals, client_class), (_MessageInternals, message_class)):
+        for name, member in vars(source).items():
+            if not name.startswith("_"):
+                setattr(target, name, member)
     for name in ("id", "leased_until_ms", "lost", "receipt", "settled", "visibility_ms", "worker"):
         setattr(message_class, name, _delivery_attribute(name, getattr(message_class, name, None)))
 
