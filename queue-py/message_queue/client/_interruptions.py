@@ -3,7 +3,11 @@
 Both can end with `SystemExit` and any exit code, so the client checks where the exception was
 raised. Python runs a signal handler on top of the interrupted code, which puts the handler into the
 traceback. A handler that only sets a flag leaves no such trace, so the client also records whether
-SIGTERM or SIGINT has arrived.
+a stop signal has arrived.
+
+Neither check is reliable for a worker thread, because only the main thread can wrap handlers and
+receives `KeyboardInterrupt`. The exit of such a thread is therefore presumed to be a shutdown,
+until the message has returned to its queue too often.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import inspect
 import signal
 from collections.abc import Callable
 from itertools import pairwise
+from threading import Thread, current_thread, main_thread
 from traceback import walk_tb
 from types import FrameType
 from typing import Final
@@ -23,6 +28,8 @@ _STOP_SIGNALS: Final = frozenset(
     if number.name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK", "SIGUSR1", "SIGUSR2")
 )
 """SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
+MAX_UNCOUNTED_DELIVERIES: Final = 5
+"""After a message has had this many deliveries that did not count, a thread's exit counts."""
 
 
 class SignalRecorder:
@@ -49,6 +56,19 @@ def is_interruption(error: BaseException) -> bool:
         or type(error).__name__ == "GreenletExit"  # The cancellation of gevent and eventlet.
         or SignalRecorder.has_received
         or _is_caused_by_signal(error)
+    )
+
+
+def may_be_shutdown(error: BaseException, worker: object, uncounted_deliveries: int) -> bool:
+    """Return whether to presume that an unrecorded signal has made a worker thread exit.
+
+    The server keeps the count of deliveries, so the limit also holds if every exit ends its client.
+    """
+    thread = worker if isinstance(worker, Thread) else current_thread()
+    return (
+        isinstance(error, SystemExit)
+        and thread is not main_thread()
+        and uncounted_deliveries < MAX_UNCOUNTED_DELIVERIES
     )
 
 

@@ -189,6 +189,12 @@ class Delivery:
         return backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
 
     @property
+    def uncounted_deliveries(self) -> int:
+        """The number of earlier deliveries that did not count as an attempt."""
+        # A receipt ends with the number of all deliveries.
+        return int(self.fields.receipt.rpartition(".")[2]) - self.fields.attempt
+
+    @property
     def can_start(self) -> bool:
         """Whether processing can start without first calling `begin`.
 

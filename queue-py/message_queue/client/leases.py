@@ -53,6 +53,11 @@ SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be released at shutdown."""
 _EXIT_POLL_INTERVAL_S = 0.005
+_OTHER_SHUTDOWN_SIGNALS = tuple(
+    number
+    for number in signal.Signals
+    if number.name in ("SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -295,16 +300,18 @@ def install_sigterm_handler() -> None:
 
 
 def record_stop_signals() -> None:
-    """Wrap the application's handlers of SIGTERM and SIGINT, if called in the main thread."""
+    """Wrap the application's handlers of the shutdown signals, if called in the main thread."""
     with suppress(ValueError):  # Raised outside the main thread.
         handler = signal.getsignal(signal.SIGTERM)
         # gevent can replace `_on_sigterm` with a handler in C, which `getsignal` does not report.
         if callable(handler) and handler is not _on_sigterm and type(handler) is not SignalRecorder:
             signal.signal(signal.SIGTERM, SignalRecorder(handler))
-        handler = signal.getsignal(signal.SIGINT)
-        # This excludes the default handler and that of `asyncio.run`, which compares by identity.
-        if inspect.isfunction(handler) or inspect.ismethod(handler):
-            signal.signal(signal.SIGINT, SignalRecorder(handler))
+        for number in _OTHER_SHUTDOWN_SIGNALS:
+            handler = signal.getsignal(number)
+            # This excludes Ctrl-C's default handler, and that of `asyncio.run`, which compares by
+            # identity.
+            if inspect.isfunction(handler) or inspect.ismethod(handler):
+                signal.signal(number, SignalRecorder(handler))
 
 
 def _on_sigterm(signal_number: int, _: object) -> None:

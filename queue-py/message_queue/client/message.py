@@ -11,7 +11,7 @@ from typing import Any, Self
 import msgspec
 
 from message_queue.client import tracing
-from message_queue.client._interruptions import is_interruption
+from message_queue.client._interruptions import is_interruption, may_be_shutdown
 from message_queue.client._reasons import describe_failure, reason_fields
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
@@ -45,9 +45,14 @@ class Message(AsyncOnly):
     A crash during the first delivery does not count as an attempt, because the server cannot know
     which prefetched message caused it.
 
-    A handler of SIGTERM or SIGINT may set a flag that makes the job exit. That exit is not counted
-    if the main thread installed the handler and then called `consume`. In other threads, and for
-    other signals, call `give_back` before the exit.
+    A handler of SIGTERM, SIGINT, SIGHUP, SIGQUIT or SIGBREAK may set a flag that makes the job
+    exit. That exit is not counted if the main thread installed the handler and then called
+    `consume`, which wraps those handlers to record the signal. `signal.getsignal` then returns the
+    wrapper, and a handler that C code has put on top, as `faulthandler.register` does, is replaced.
+
+    In other threads, the client cannot detect a signal, so `sys.exit` is treated like a
+    cancellation. It counts once the message has had five deliveries that did not count, so a job
+    that always exits still becomes a dead letter.
 
     An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
     current span already belongs to that trace, it remains the parent. If you start a span between
@@ -246,7 +251,7 @@ class Message(AsyncOnly):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._delivery.worker = None
+        worker, self._delivery.worker = self._delivery.worker, None
         if self._detach_trace is not None:
             self._detach_trace()
             self._detach_trace = None
@@ -255,7 +260,9 @@ class Message(AsyncOnly):
             return
         if error is None:
             await self.ack()
-        elif is_interruption(error):
+        elif is_interruption(error) or may_be_shutdown(
+            error, worker, self._delivery.uncounted_deliveries
+        ):
             self._delivery.session.handle_cancellation(self._delivery, describe_failure(error))
         else:
             now_s = asyncio.get_running_loop().time()

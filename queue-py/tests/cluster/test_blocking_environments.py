@@ -212,6 +212,45 @@ async def main():
 
 asyncio.run(main())
 """
+THREAD_JOB = """
+started, stopping = threading.Event(), threading.Event()
+signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+
+def work():
+    for message in client.consume(queue):
+        with message:
+            started.set()
+            stopping.wait()
+            sys.exit()
+
+client.produce_many(queue, [0, 1])
+threading.Thread(target=work).start()
+started.wait()
+try:
+    signal.raise_signal(signal.{})
+except KeyboardInterrupt:
+    stopping.set()
+sys.exit(1)
+"""
+THREADS_THAT_ALWAYS_EXIT = """
+def work():
+    with QueueClient(url) as own_client:
+        for message in own_client.consume(queue):
+            with message:
+                attempts.append(message.attempt)
+                sys.exit(1)
+
+attempts = []
+client.produce(queue, 0)
+for _ in range(10):
+    thread = threading.Thread(target=work)
+    thread.start()
+    thread.join()
+assert attempts == [1] * 6 + [2, 3, 4, 5], attempts
+for letter in client.consume(queue + ".dead"):
+    letter.ack()
+    break
+"""
 GEVENT_HANDLER = """
 import gevent, gevent.event
 
@@ -237,12 +276,17 @@ EXITS = {
         for name, program in (("flag", BLOCKING_JOB), ("async-flag", ASYNCIO_JOB))
         for job in ["signal.raise_signal(signal.SIGTERM); sys.exit(1)"]
     },
-    "sigint-flag": (
-        "signal.signal(signal.SIGINT, lambda *_: None)"
-        + BLOCKING_JOB.format("signal.raise_signal(signal.SIGINT); sys.exit(1)"),
-        "",
-        1,
-    ),
+    **{
+        f"{name.lower()}-flag": (
+            f"signal.signal(signal.{name}, lambda *_: None)"
+            + BLOCKING_JOB.format(f"signal.raise_signal(signal.{name}); sys.exit(1)"),
+            "",
+            1,
+        )
+        for name in ("SIGINT", "SIGHUP")
+    },
+    "thread-sigterm": (THREAD_JOB.format("SIGTERM"), "", 1),
+    "thread-ctrl-c": (THREAD_JOB.format("SIGINT"), "", 1),
     "async-job": (ASYNCIO_JOB.format("sys.exit(1)"), "", 2),
     "async-thread": (ASYNCIO_JOB.format("await asyncio.to_thread(sys.exit, 1)"), "", 2),
     "async-handler": (ASYNCIO_JOB.format("signal.raise_signal(signal.SIGTERM)"), "", 1),
@@ -341,6 +385,10 @@ async def test_exit_counts_as_an_attempt_unless_a_signal_caused_it(
     async with cluster.client(0) as client:
         messages = (await get(client, f"/consume?queue={queue}&max=2")).json["messages"]
     assert [message["attempt"] for message in messages] == [next_attempt, 1]
+
+
+async def test_job_that_always_ends_its_thread_becomes_a_dead_letter(cluster: Cluster) -> None:
+    assert await run(cluster, "always", THREADS_THAT_ALWAYS_EXIT) == 0
 
 
 async def test_consume_keeps_a_signal_handler_of_gevent(cluster: Cluster) -> None:
