@@ -215,7 +215,7 @@ class Message(Wrapped[client.Message]):
 
     @property
     def lost(self) -> bool:
-        """Whether the lease was lost, so that another consumer may process the message too."""
+        """Whether the lease was lost or the message was removed, so that the job can stop early."""
         return self._inner.lost
 
     @property

@@ -98,8 +98,12 @@ class Message(AsyncOnly):
 
     @property
     def lost(self) -> bool:
-        """Whether the lease was lost, so that another consumer may process the message too."""
-        return self._delivery.lost
+        """Whether this client no longer holds the message, so that the job can stop early.
+
+        If the lease was lost, another consumer may process the message too. If the message was
+        removed instead, for example by a purge, settling or extending it raises no error.
+        """
+        return self._delivery.lost or self._delivery.is_removed
 
     @property
     def topic(self) -> str | None:

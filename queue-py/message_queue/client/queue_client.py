@@ -371,7 +371,7 @@ class QueueClient(AsyncOnly):
 
         Purging or deleting the queue raises no error here. The client can still yield its
         prefetched messages until it next extends their leases, which it does after a third of the
-        `visibility`.
+        `visibility`. The `lost` of a message that is being processed then becomes true.
 
         One client can consume from up to 1,024 queues through each node.
 

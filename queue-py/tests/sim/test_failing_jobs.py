@@ -114,10 +114,10 @@ def test_worker_continues_after_its_messages_are_removed(
                 async with await anext(messages) as message:
                     await world.request(*removal.split())
                     await asyncio.sleep(job_s)
+                    assert message.lost == (job_s > 0)  # The job learns it from an extension.
                     await (
                         message.extend(1000) if ending == "extend" else getattr(message, ending)()
                     )
-                assert not message.lost
                 await client.produce("jobs", "later")
                 await asyncio.sleep(0.6)  # An extension finds the prefetched messages removed.
                 async with await anext(messages) as message:
