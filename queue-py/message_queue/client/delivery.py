@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import RetryMonitor, backoff_ms
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
@@ -235,6 +236,10 @@ class Delivery:
         """Ack, nack or release the message without waiting for the response."""
         self._mark_settled()
         self.session.settle_in_background(op, self, **fields)
+
+    def fail_in_background(self, reason: str) -> None:
+        """Nack the message with its retry delay, without waiting for the response."""
+        self.settle_in_background("nack", delay_ms=self.retry_delay_ms, **reason_fields(reason))
 
     async def _request(self, op: str, **fields: Any) -> Reply:
         item = {"op": op, "message_id": self.id, "receipt": self.receipt, **fields}

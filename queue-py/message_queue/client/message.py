@@ -255,24 +255,27 @@ class Message(AsyncOnly):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        worker, self._delivery.worker = self._delivery.worker, None
+        delivery = self._delivery
+        worker, delivery.worker = delivery.worker, None
         if self._detach_trace is not None:
             self._detach_trace()
             self._detach_trace = None
         # A child that was forked inside the block leaves the message to its parent.
-        if self.settled or self._delivery.session.is_inherited:
+        if self.settled or delivery.session.is_inherited:
             return
         if error is None:
             await self.ack()
         elif is_interruption(error) or may_be_shutdown(
-            error, worker, self._delivery.uncounted_deliveries
+            error, worker, delivery.uncounted_deliveries
         ):
-            self._delivery.session.handle_cancellation(self._delivery, describe_failure(error))
+            delivery.session.handle_cancellation(delivery, describe_failure(error))
+        elif not isinstance(error, Exception):  # An outage must not hold up the program's exit.
+            delivery.fail_in_background(describe_failure(error))
         else:
             now_s = asyncio.get_running_loop().time()
-            self._delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
+            delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:
-                await self.nack(self._delivery.retry_delay_ms, reason=describe_failure(error))
+                await self.nack(delivery.retry_delay_ms, reason=describe_failure(error))
             except QueueError as nack_error:
                 # Let the block's own exception propagate. The lease will expire anyway.
                 log.warning("cannot nack message %s: %s", self.id, nack_error)

@@ -11,7 +11,6 @@ from functools import cached_property
 from typing import Any, Protocol
 
 from message_queue.client._producing import Producer
-from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import RetryMonitor
 from message_queue.client.connection import RoutedSubscription, StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
@@ -248,9 +247,7 @@ class Session:
             self._interrupted.clear()
         self._interrupted.add(delivery.id)
         if canceled_before:
-            delivery.settle_in_background(
-                "nack", delay_ms=delivery.retry_delay_ms, **reason_fields(reason)
-            )
+            delivery.fail_in_background(reason)
         else:
             delivery.settle_in_background("release")
 

@@ -99,6 +99,26 @@ def test_second_cancellation_delays_the_retry(tmp_path: Path) -> None:
     simulate(1, tmp_path, scenario)
 
 
+def test_exit_of_a_job_does_not_wait_for_an_outage_to_end(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        async def work() -> float:
+            with suppress(SystemExit):
+                async with (
+                    world.client() as client,
+                    aclosing(client.consume("jobs")) as messages,
+                    await anext(messages),
+                ):
+                    await world.stop(world.machines[0])
+                    exit_s = world.loop.time()
+                    raise SystemExit(1)
+            return world.loop.time() - exit_s
+
+        await world.produce("jobs", 1)
+        assert await world.program().run(work()) < 6
+
+    simulate(1, tmp_path, scenario)
+
+
 @pytest.mark.parametrize("job_s", [0, 3])
 @pytest.mark.parametrize("ending", ["ack", "nack", "give_back", "extend"])
 @pytest.mark.parametrize("removal", ["DELETE /queues/jobs/messages", "DELETE /queues/jobs"])
