@@ -309,8 +309,8 @@ def redrive(
     With --id, the message moves even if earlier dead letters of its group remain. The command fails
     if a consumer holds that message. The SQS ID of a message is not accepted.
 
-    The command fails if neither QUEUE nor its dead-letter queue exists. Before you schedule it,
-    create QUEUE, because a restart forgets empty queues without settings.
+    If neither QUEUE nor its dead-letter queue exists, the command prints a warning and exits with
+    0, because a restart forgets empty queues without settings. With --id, it fails.
 
     The command waits until the redrive has ended or has moved nothing for 5 seconds. The status
     "redriving" means that the command has not seen the end. The redrive continues in the cluster
@@ -319,8 +319,16 @@ def redrive(
     body = {"max": limit} if message_id is None else {"id": message_id}
     row = call(url, token, "POST", path_of("queues", queue, "redrive"), body=body)
     total = row["remaining"] + row["messages"]
-    if not total and not commands.run_or_exit(find_queue(url, token, row["queue"])):
-        call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
+    names = (row["queue"], queue)
+    if not total and not any(commands.run_or_exit(find_queue(url, token, name)) for name in names):
+        # This must not be an error. A restart or a change of owner forgets a drained queue without
+        # settings, which then looks like a mistyped name. Scheduled redrives of such queues succeed
+        # in release 0.6.0, and must keep doing so. With --id, the request above has already failed.
+        warning = (
+            f"warning: no such queue: {terminal.escape(queue)}. The name is mistyped, or the queue "
+            "is empty and has no settings."
+        )
+        terminal.echo(warning, error=True)
     last_progress_s = time.monotonic()
     with progress.bar("Redriving") as update_progress:
         while row["status"] == "redriving" and time.monotonic() < last_progress_s + REDRIVE_STALL_S:

@@ -249,12 +249,15 @@ async def test_dead_letters_can_be_handled_one_by_one(cluster: Cluster) -> None:
     assert await bodies(cluster, "single.dead") == ["m2"]
 
 
-async def test_redrive_fails_only_if_neither_queue_exists(cluster: Cluster) -> None:
+async def test_redrive_warns_only_if_neither_queue_exists(cluster: Cluster) -> None:
     result = await run(cluster, "redrive", "mistyped")
-    assert (result.exit_code, "No such queue" in result.output) == (1, True)
+    assert (result.exit_code, "no such queue: mistyped" in result.stderr) == (0, True)
+    result = await run(cluster, "redrive", "mistyped", "--id", "b-1a2b3c4d000400-1-1604")
+    assert (result.exit_code, "Message not found" in result.output) == (1, True)
     for created, name in (("healthy", "healthy"), ("forgotten.dead", "forgotten")):
         await rows(cluster, "create", created)
         assert (await rows(cluster, "redrive", name))[0]["moved"] == 0
+        assert "warning" not in (await run(cluster, "redrive", name)).stderr
 
 
 async def test_slow_redrive_ignores_the_letters_of_other_sources(
