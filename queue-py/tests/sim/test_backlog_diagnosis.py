@@ -212,6 +212,21 @@ def test_delayed_messages_stall_only_once_they_are_due(tmp_path):
     simulate(1, tmp_path, scenario)
 
 
+@pytest.mark.parametrize(("delay_ms", "priority"), [(600_000, 9), (19_000, 0)])
+def test_age_includes_a_ready_message_behind_others(tmp_path, delay_ms, priority):
+    async def scenario(world):
+        async def produce(**fields):
+            await world.request("POST", "/produce", {"queue": "jobs", "body": 1, **fields})
+
+        await produce(delay_ms=delay_ms)
+        await produce(ttl_ms=600_000)
+        await world.sleep(20)
+        await produce(ttl_ms=600_000, priority=priority)
+        assert await scrape(world, "queue_oldest_age_seconds") == {"jobs": pytest.approx(20, abs=1)}
+
+    simulate(1, tmp_path, scenario)
+
+
 @pytest.mark.parametrize("dead", ["jobs.dead", "failures"])
 def test_dead_letters_are_listed_and_do_not_stall(tmp_path, dead):
     async def scenario(world):

@@ -152,6 +152,15 @@ class ReadyList:
             self._fresh[level] = self._returned[level] = None
         return None
 
+    def heads(self, live: int) -> Iterator[MessageEntry]:
+        """Yield the first new and the first returned entry of each priority. Amortized O(1)."""
+        self.trim(live)
+        for level in range(self._levels.bit_length()):
+            if fresh := self._fresh[level]:
+                yield fresh[0]
+            if returned := self._returned[level]:
+                yield returned[0][1]
+
     def browse(self, limit: int) -> list[MessageEntry]:
         """Return up to `limit` entries in delivery order without removing them."""
         entries: dict[int, MessageEntry] = {}

@@ -163,9 +163,8 @@ class QueueTable:
 
     def due_times(self, queue: QueueState, deliveries: Collection[Leased]) -> Iterator[int]:
         """Yield when the oldest of `deliveries` and the first waiting messages became due."""
-        heads = [*islice(queue.arrivals, 1), *islice(queue.activated, 1), queue.ready.peek()]
         first = [min(deliveries, key=attrgetter("enqueued_ms"))] if deliveries else []
-        for item in (*first, *[head for head in heads if head and head.state is READY]):
+        for item in (*first, *queue.ready.heads(sum(queue.counts))):
             yield max(item.enqueued_ms, item.ready_at_ms if type(item) is MessageEntry else 0)
         yield from self._backlog_times(queue)
 
