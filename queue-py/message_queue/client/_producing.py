@@ -12,8 +12,8 @@ behind it.
 
 The clients of a full queue compete for its free slots, and each wins in proportion to how often it
 retries. The pause is therefore short even after many rejections, and shortest for a call that is
-close to its deadline. If the rejections show that the queue accepts no messages at all, there is
-nothing to compete for, and the pauses are longer.
+close to its deadline. If the rejections show that the queue has accepted no messages for several
+seconds, there is nothing to compete for, and the pauses are longer.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ A long first pause would limit a queue with fast consumers to `max_length` messa
 MAX_PAUSE_S: Final = 0.25
 MAX_STANDSTILL_PAUSE_S: Final = 1.0
 """The longest pause while the queue has accepted no message since the first rejection."""
+BRIEF_WAIT_S: Final = 5.0
+"""A call uses the short pauses for this long, so that it resumes quickly after a brief backlog."""
 LAST_TRIES: Final = 40
 """Near a deadline, pauses shrink to leave time for this many attempts, down to `LAST_PAUSE_S`."""
 LAST_PAUSE_S: Final = 0.02
@@ -251,7 +253,8 @@ class Producer:
         arrived = rejection.body.get("arrived")  # Nodes of 0.6.0 do not send it.
         if line.first_arrived is None:
             line.first_arrived = arrived
-        if arrived is not None and arrived == line.first_arrived:
+        has_waited = call.timeout_s - remaining_s >= BRIEF_WAIT_S
+        if has_waited and arrived is not None and arrived == line.first_arrived:
             max_pause_s, tries = MAX_STANDSTILL_PAUSE_S, 2
         else:
             max_pause_s, tries = MAX_PAUSE_S, LAST_TRIES

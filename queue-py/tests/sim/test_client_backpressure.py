@@ -26,7 +26,7 @@ def test_waiting_calls_share_their_retries_and_resume_together(tmp_path: Path) -
         await fill(world)
         async with world.client() as client:
             calls = [asyncio.create_task(client.produce("full", n)) for n in range(1, 201)]
-            await asyncio.sleep(2)
+            await asyncio.sleep(6)
             with patch.object(
                 Link, "send_request", autospec=True, side_effect=Link.send_request
             ) as send:
@@ -45,10 +45,25 @@ def test_call_retries_rarely_while_the_queue_accepts_nothing(tmp_path: Path) -> 
     async def program(world: World) -> None:
         await fill(world)
         spy = patch.object(Link, "send_request", autospec=True, side_effect=Link.send_request)
-        async with world.client() as client:
+        async with world.client(timeout=35) as client:
+            call = asyncio.create_task(client.produce("full", 1))
+            await asyncio.sleep(5)  # Until then, the standstill could be a brief one.
             with spy as send, pytest.raises(Refused, match="429"):
-                await client.produce("full", 1)
+                await call
         assert send.call_count <= 65
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+def test_call_resumes_quickly_after_a_brief_standstill(tmp_path: Path) -> None:
+    async def program(world: World) -> None:
+        await fill(world)
+        async with world.client() as client:
+            for full_s in (2, 2.4, 2.8, 3.2, 3.6):
+                call = asyncio.create_task(client.produce("full", 1))
+                await asyncio.sleep(full_s)
+                await world.request("DELETE", "/queues/full/messages")
+                await asyncio.wait_for(call, 0.3)
 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))
 
