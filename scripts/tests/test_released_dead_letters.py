@@ -143,6 +143,12 @@ async def test_backup_keeps_a_truncated_reason(cluster: Cluster, tmp_path: Path)
             await run_python("-m", "message_queue", command, "backup", cwd=tmp_path, env=env)
         [letter] = await wait_for(restored, f"{queue}.dead", 1)
         assert letter["nack_reason"] == "é" * 200
+    (tmp_path / "old").mkdir()
+    async with service_cluster("queue", main_file_of("queue", "0.6.0"), tmp_path / "old") as old:
+        env = client_environment("queue", old, "0.6.0")
+        await run_python("-m", "message_queue", "restore", "backup", cwd=tmp_path, env=env)
+        [letter] = await wait_for(old, f"{queue}.dead", 1)
+        assert letter["source"] == queue
 
 
 @pytest.mark.parametrize("owner", [OLD, NEW])

@@ -203,7 +203,7 @@ def restore(
         )
         offset = expired = messages = 0
         with progress.bar("Restoring") as update:
-            for batch in _batches(source, contents.has_pending):
+            for batch in _batches(source, contents):
                 body = {"run": run_number, "offset": offset, "records": msgspec.to_builtins(batch)}
                 expired += (await cluster.request("POST", "/admin/restore", body=body))["expired"]
                 offset += len(batch)
@@ -244,7 +244,7 @@ def _check(source: BinaryIO) -> Contents:
     return contents
 
 
-def _batches(source: BinaryIO, has_pending: bool) -> Iterator[list[BackupRecord]]:
+def _batches(source: BinaryIO, contents: Contents) -> Iterator[list[BackupRecord]]:
     """Split a backup into requests. Messages that were pending in a topic come last."""
     from message_queue.cli.backup_file import read_records
     from message_queue.core.backup_records import MessageRecord
@@ -252,8 +252,8 @@ def _batches(source: BinaryIO, has_pending: bool) -> Iterator[list[BackupRecord]
 
     batch: list[BackupRecord] = []
     batch_bytes = declarations = 0
-    for wants_pending in (False, True) if has_pending else (False,):
-        for record, size in read_records(source):
+    for wants_pending in (False, True) if contents.has_pending else (False,):
+        for record, size in read_records(source, contents):
             is_message = isinstance(record, MessageRecord)
             if wants_pending != (isinstance(record, MessageRecord) and record.pending):
                 continue
