@@ -55,7 +55,10 @@ class Config(NodeConfig):
         "Its order and length are fixed when the cluster is bootstrapped. A stored ring overrides "
         "this list."
     )
-    join: tuple[Address, ...] = join_setting("If the two lists differ, every node joins.")
+    join: tuple[Address, ...] = join_setting(
+        "If the two lists differ, every node joins. A new node that is listed also joins if it "
+        "finds a running cluster that had another number of initial nodes."
+    )
     found_with_majority: bool = setting(
         yes_or_no,
         "Bootstrap a new cluster after three seconds even if some of --peers are missing. This "
@@ -101,6 +104,8 @@ class Config(NodeConfig):
         default=None,
     )
     position: int = -1
+    may_join: bool = False
+    """Whether `--join` was ignored because it equals `--peers`, which lists this node."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -111,7 +116,7 @@ class Config(NodeConfig):
         # lines add a node that way, as in `--peers=A,B,C,D --join=A`.
         if own_addresses.isdisjoint(self.peers) or {*self.peers} == {*self.join}:
             peers, join = choose_peers_or_join(self.peers, self.join, own_addresses)
-            vars(self).update(peers=peers, join=join)
+            vars(self).update(peers=peers, join=join, may_join=bool(self.join and peers))
         if not (self.peers or self.join):
             vars(self)["peers"] = (self.public_addr,)  # The dataclass is frozen.
         if len(self.peers) > MAX_MEMBERS:

@@ -171,6 +171,7 @@ async def start_node(
                 repair_metadata(config.data_dir)
 
                 # 3. Take a position from the stored ring, from --peers, or from a member.
+                config = directory.choose_config()
                 if (assignment := bootstrap.initial_assignment(config)) is None:
                     log.info("requesting admission to the ring")
                     activity = "waiting to be admitted to the ring"

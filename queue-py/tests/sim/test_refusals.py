@@ -49,6 +49,40 @@ def test_longer_peer_list_leads_to_a_join(tmp_path: Path, size: int) -> None:
     simulate(1, tmp_path, script, size=size)
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_equal_lists_add_a_listed_node_to_a_running_cluster(tmp_path: Path, size: int) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        new = cluster.servers[size]
+        new.peers = join_addresses(cluster, *range(size + 1))
+        new.joins, new.has_both_flags = False, True
+        for _ in ("join", "restart"):
+            new.start()
+            await cluster.call("GET", "/readyz", via=new)
+            assert new.node.replicator.ring.founders == size
+            assert len(new.node.replicator.ring.members) == size + 1
+            new.kill()
+
+    simulate(1, tmp_path, script, size=size)
+
+
+def test_equal_lists_bootstrap_one_cluster(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        founders = cluster.servers[:3]
+        for erased in (founders, founders[:1]):
+            for machine in erased:
+                machine.kill()
+                machine.erase()
+                machine.has_both_flags = True
+            for machine in erased:
+                machine.start()
+            for machine in founders:
+                await cluster.call("GET", "/readyz", via=machine)
+            assert len({machine.node.lifecycle.record.cluster_id for machine in founders}) == 1
+            assert {machine.node.replicator.ring.version for machine in founders} == {1}
+
+    simulate(1, tmp_path, script, size=3)
+
+
 @pytest.mark.parametrize(
     ("node_id", "peers", "advice"),
     [

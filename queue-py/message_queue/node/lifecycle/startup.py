@@ -7,7 +7,9 @@ A node does not open a damaged or outdated log until all its partitions are prov
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
+import os
 import ssl
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import ExitStack
@@ -38,6 +40,8 @@ log = logging.getLogger("message_queue.node.startup")
 
 SURVEY_S: Final = 0.25
 """How long a node waits for its peers' reports before it writes to an intact directory."""
+JOIN_SURVEY_S: Final = 2.0
+"""How long a new node waits for them before it decides between `--peers` and an equal `--join`."""
 
 
 class ClosedDirectory(NodeDirectory):
@@ -57,6 +61,8 @@ class ClosedDirectory(NodeDirectory):
         self._recovered = RecoveryResult()
         self._incarnation = b""  # The content of that file at the latest inspection.
         self._is_salvage_due = False  # Decided at the gate, while the peers' reports are current.
+        # A directory that has an identity is bound to its position, so it cannot take a new one.
+        self._may_join = config.may_join and not os.path.lexists(config.data_dir / "identity.json")
         self.inquiries = gate.Inquiries(
             self.lifecycle, SERVICE, (), secret=config.cluster_secret, client_ssl=client_ssl
         )
@@ -84,9 +90,25 @@ class ClosedDirectory(NodeDirectory):
                 self.inquiries,
                 stop_event=stop_event,
                 listen=begin_waiting,
-                survey_s=SURVEY_S,
+                survey_s=JOIN_SURVEY_S if self._may_join else SURVEY_S,
                 is_usable=self._is_usable,
             )
+
+    def choose_config(self) -> Config:
+        """Return the configuration to start with, after `wait_until_usable`.
+
+        If equal `--peers` and `--join` list a new node, it is either an initial node or an addition
+        to a cluster. It joins if a running cluster had another number of initial nodes, because
+        that cluster would reject it as one of them. A joining node never bootstraps a cluster.
+        """
+        config, lifecycle = self._config, self.lifecycle
+        is_addition = any(
+            report.cluster_id and peer.ring and peer.ring.founders != len(config.peers)
+            for report, peer in read_holdings(lifecycle.running_peers())
+        )
+        if self._may_join and lifecycle.condition is Condition.EMPTY and is_addition:
+            return dataclasses.replace(config, peers=(), join=config.peers, position=-1)
+        return config
 
     def take_log(self) -> RecoveryResult:
         """Return the log to open, after a salvage if one is due. The directory must be locked."""
@@ -133,7 +155,7 @@ class ClosedDirectory(NodeDirectory):
         urls = [f"{config.scheme}://{address}" for address in sorted(addresses)]
         if urls != self.inquiries.urls:
             self.inquiries.urls, self.inquiries.untried = urls, set(urls)
-        if inspection.condition is Condition.EMPTY:
+        if inspection.condition is Condition.EMPTY and not self._may_join:
             self.inquiries.untried = set()  # There is nothing that a survey could protect.
         return inspection
 

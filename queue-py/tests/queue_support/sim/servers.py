@@ -70,6 +70,7 @@ class Server(Machine):
         node_id: A value for `--id` that replaces the usual one, or "".
         peers: A value for `--peers` that replaces the usual one, or "".
         joins: Whether the node starts with `--join` instead of `--peers`.
+        has_both_flags: Whether the node starts with `--peers` and an equal `--join`.
         node: The node that the machine runs, or ran last.
         write_delay_s: An additional time for which each write on the writer thread waits.
         are_reads_hung: Whether reads of messages from the log wait.
@@ -83,6 +84,7 @@ class Server(Machine):
         self.member = self
         self.refusal = self.node_id = self.peers = ""
         self.joins = number >= cluster.size
+        self.has_both_flags = False
         self.node: QueueNode | None = None
         self.before_next_sync: Callable[[], None] | None = None
         self.write_delay_s = 0.0
@@ -198,6 +200,7 @@ class ServerCluster:
             f"--id={machine.node_id or machine.member.name}",
             f"--addr={machine.addr}",
             f"--join={others}" if machine.joins else f"--peers={peers}",
+            *([f"--join={peers}"] if machine.has_both_flags else []),
             f"--dataDir={machine.directory}",
             "--segment_bytes=65536",
             "--memory_bytes=1000000",
