@@ -285,17 +285,20 @@ class NodeService:
         """Return the metrics in the Prometheus text format, with series for some of the queues."""
         queues_led = self._queues_led()
         deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
-        stats = list(self.explain_queues(queue.name for queue in deepest).values())
+        stats = list(self._explain((queue.name for queue in deepest), queues_led).values())
         return self._current_metrics().as_prometheus(
             stats, len(queues_led), self._pending_by_topic()
         )
 
     def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
         """Return the full statistics of the named queues, and of those likely to have stalled."""
+        return self._explain(names, self._queues_led())
+
+    def _explain(
+        self, names: Iterable[str], queues_led: list[QueueState]
+    ) -> dict[str, dict[str, Any]]:
         waiting = [
-            queue
-            for queue in self._queues_led()
-            if queue.ready_count and not queue.has_dead_letters
+            queue for queue in queues_led if queue.ready_count and not queue.has_dead_letters
         ]
         stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
         return {
@@ -306,9 +309,9 @@ class NodeService:
 
     def _queues_led(self) -> list[QueueState]:
         return [
-            leader.machine.queues.table.by_name[name]
+            queue
             for leader in self._node.leaders.values()
-            for name in leader.queue_names()
+            for queue in leader.machine.queues.table.listed_queues()
         ]
 
     def _pending_by_topic(self) -> dict[str, dict[str, int]]:

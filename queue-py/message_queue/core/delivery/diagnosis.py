@@ -10,7 +10,7 @@ messages can read the cause.
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import groupby, islice
 from operator import attrgetter
 
 from message_queue.core.delivery.in_flight import Leased
@@ -62,10 +62,9 @@ class Diagnosis:
         deliveries = list(islice(table.deliveries(queue), MAX_INSPECTED))
         leases = [item for item in deliveries if item.state is LEASED]
         self._oldest_lease = min(leases, key=attrgetter("leased_ms")) if leases else None
-        identities = {
-            item.ticket and (item.ticket.name, item.ticket.consumer)
-            for item in (*leases, *queue.waiters.values())
-        }
+        # The messages of one delivery share a ticket, which `groupby` yields only once.
+        tickets = groupby(map(attrgetter("ticket"), (*leases, *queue.waiters.values())))
+        identities = {ticket and (ticket.name, ticket.consumer) for ticket, _ in tickets}
         is_served = queue.counts[LEASED] > 0 or self._quiet_ms < min(BRIEF_MS, now_ms - since_ms)
         self.consumers = max(len(identities), len(queue.waiters), int(is_served))
         self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries), default=now_ms))

@@ -103,9 +103,13 @@ class QueueTable:
     # Statistics
 
     def queue_names(self) -> list[str]:
+        """Return the names of `listed_queues`."""
+        return [queue.name for queue in self.listed_queues()]
+
+    def listed_queues(self) -> list[QueueState]:
         """Return the queues that are configured or have held a message in this epoch."""
         return [
-            name
+            queue
             for name, queue in self.by_name.items()
             if (queue.configured or queue.used) and not name.startswith(TOPIC_LOG_PREFIX)
         ]
@@ -156,21 +160,23 @@ class QueueTable:
         if queue.counts[LEASED]:
             yield from (batch for batch in self.in_flight if batch.queue == queue.name)
         # Both collections contain the queue's delivered entries, so scan the shorter one.
-        is_shorter = sum(queue.counts) < len(self.delivered)
-        for entry in queue.entries() if is_shorter else self.delivered.values():
-            if entry.queue == queue.name and entry.lsn in self.delivered:
-                yield entry
+        if sum(queue.counts) < len(self.delivered):
+            lsns = map(attrgetter("lsn"), queue.entries())
+            yield from filter(None, map(self.delivered.get, lsns))
+        elif self.delivered:
+            yield from (entry for entry in self.delivered.values() if entry.queue == queue.name)
 
     def due_times(self, queue: QueueState, deliveries: Collection[Leased]) -> Iterator[int]:
         """Yield when the oldest of `deliveries` and the first waiting messages became due."""
         first = [min(deliveries, key=attrgetter("enqueued_ms"))] if deliveries else []
-        for item in (*first, *queue.ready.heads(sum(queue.counts))):
+        heads = queue.ready.heads(sum(queue.counts)) if queue.counts[READY] else ()
+        for item in (*first, *heads):
             yield max(item.enqueued_ms, item.ready_at_ms if type(item) is MessageEntry else 0)
         yield from self._backlog_times(queue)
 
     def _backlog_times(self, queue: QueueState) -> Iterator[int]:
         """Yield the time at which the backlog's oldest message was stored, if there is one."""
-        oldest = queue.backlog.oldest()
+        oldest = queue.backlog.oldest() if queue.backlog.count else None
         if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
             yield index_entry.enqueued_ms
 
