@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import RetryMonitor, backoff_ms
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
@@ -189,6 +190,12 @@ class Delivery:
         return backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
 
     @property
+    def uncounted_deliveries(self) -> int:
+        """The number of earlier deliveries that did not count as an attempt."""
+        # A receipt ends with the number of all deliveries.
+        return int(self.fields.receipt.rpartition(".")[2]) - self.fields.attempt
+
+    @property
     def can_start(self) -> bool:
         """Whether processing can start without first calling `begin`.
 
@@ -229,6 +236,10 @@ class Delivery:
         """Ack, nack or release the message without waiting for the response."""
         self._mark_settled()
         self.session.settle_in_background(op, self, **fields)
+
+    def fail_in_background(self, reason: str) -> None:
+        """Nack the message with its retry delay, without waiting for the response."""
+        self.settle_in_background("nack", delay_ms=self.retry_delay_ms, **reason_fields(reason))
 
     async def _request(self, op: str, **fields: Any) -> Reply:
         item = {"op": op, "message_id": self.id, "receipt": self.receipt, **fields}

@@ -11,7 +11,7 @@ from typing import Any, Self
 import msgspec
 
 from message_queue.client import tracing
-from message_queue.client._interruptions import is_interruption
+from message_queue.client._interruptions import is_interruption, may_be_shutdown
 from message_queue.client._reasons import describe_failure, reason_fields
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
@@ -45,9 +45,14 @@ class Message(AsyncOnly):
     A crash during the first delivery does not count as an attempt, because the server cannot know
     which prefetched message caused it.
 
-    A handler of SIGTERM or SIGINT may set a flag that makes the job exit. That exit is not counted
-    if the main thread installed the handler and then called `consume`. In other threads, and for
-    other signals, call `give_back` before the exit.
+    A handler of SIGTERM, SIGINT, SIGHUP, SIGQUIT or SIGBREAK may set a flag that makes the job
+    exit. That exit is not counted if the main thread installed the handler and then called
+    `consume`, which wraps those handlers to record the signal. `signal.getsignal` then returns the
+    wrapper, and a handler that C code has put on top, as `faulthandler.register` does, is replaced.
+
+    In other threads, the client cannot detect a signal, so `sys.exit` is treated like a
+    cancellation. It counts once the message has had five deliveries that did not count, so a job
+    that always exits still becomes a dead letter.
 
     An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
     current span already belongs to that trace, it remains the parent. If you start a span between
@@ -93,8 +98,12 @@ class Message(AsyncOnly):
 
     @property
     def lost(self) -> bool:
-        """Whether the lease was lost, so that another consumer may process the message too."""
-        return self._delivery.lost
+        """Whether this client no longer holds the message, so that the job can stop early.
+
+        If the lease was lost, another consumer may process the message too. If the message was
+        removed instead, for example by a purge, settling or extending it raises no error.
+        """
+        return self._delivery.lost or self._delivery.is_removed
 
     @property
     def topic(self) -> str | None:
@@ -246,22 +255,27 @@ class Message(AsyncOnly):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._delivery.worker = None
+        delivery = self._delivery
+        worker, delivery.worker = delivery.worker, None
         if self._detach_trace is not None:
             self._detach_trace()
             self._detach_trace = None
         # A child that was forked inside the block leaves the message to its parent.
-        if self.settled or self._delivery.session.is_inherited:
+        if self.settled or delivery.session.is_inherited:
             return
         if error is None:
             await self.ack()
-        elif is_interruption(error):
-            self._delivery.session.handle_cancellation(self._delivery, describe_failure(error))
+        elif is_interruption(error) or may_be_shutdown(
+            error, worker, delivery.uncounted_deliveries
+        ):
+            delivery.session.handle_cancellation(delivery, describe_failure(error))
+        elif not isinstance(error, Exception):  # An outage must not hold up the program's exit.
+            delivery.fail_in_background(describe_failure(error))
         else:
             now_s = asyncio.get_running_loop().time()
-            self._delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
+            delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:
-                await self.nack(self._delivery.retry_delay_ms, reason=describe_failure(error))
+                await self.nack(delivery.retry_delay_ms, reason=describe_failure(error))
             except QueueError as nack_error:
                 # Let the block's own exception propagate. The lease will expire anyway.
                 log.warning("cannot nack message %s: %s", self.id, nack_error)
