@@ -319,7 +319,7 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
     demo_route = demo_tokens_route(DEMO_TOKENS if config.demo_tokens else {})
     http_server.serve(SecureApi(node, config, [peer_route, demo_route, *vault.ROUTES]))
     listener = Listener(
-        lambda: node.tls.server,
+        lambda: node.tls.current.server,
         links.on_handshake_failed,
         min(MAX_PENDING_HANDSHAKES, max_descriptors // 5),
     )

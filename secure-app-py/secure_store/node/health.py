@@ -230,7 +230,7 @@ class Health:
 
 
 def _certificate_expiry(tls: Tls, witness_tls: Tls | None) -> dict[str, float]:
-    expiry_s = {"own": tls.own_expiry_s, "trusted": tls.pin_expiry_s}
+    expiry_s = {"own": tls.current.own_expiry_s, "trusted": tls.current.pin_expiry_s}
     if witness_tls is not None:
-        expiry_s["witness"] = witness_tls.pin_expiry_s
+        expiry_s["witness"] = witness_tls.current.pin_expiry_s
     return expiry_s

@@ -66,7 +66,7 @@ class Forwarder:
                     headers={**headers, "Content-Length": str(len(body))},
                     data=_slices(body) if len(body) > SLICE_BYTES else body,
                     allow_redirects=False,
-                    ssl=self._tls.anonymous,
+                    ssl=self._tls.current.anonymous,
                     middlewares=() if method == "GET" else (_send_once,),
                     trace_request_ctx={"turn": turn},
                 ) as response:

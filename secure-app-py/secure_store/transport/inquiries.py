@@ -34,7 +34,7 @@ def create_inquiries(
         service,
         urls,
         path=path,
-        client_ssl=lambda: tls.client,
+        client_ssl=lambda: tls.current.client,
         authenticate=partial(check_pin, tls),
         on_attempt_ended=on_attempt_ended,
     )

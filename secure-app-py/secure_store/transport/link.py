@@ -162,7 +162,7 @@ class ReplicationLinks:
             message_type=WireMessage | _Closing,
             key_of=lambda incarnation: incarnation.name,
             admit=self._admit,
-            client_ssl=lambda: tls.client,
+            client_ssl=lambda: tls.current.client,
             versions=(PROTOCOL_VERSION, PROTOCOL_VERSION),
             on_up=self._on_link_up,
             on_down=self._on_link_down,
@@ -325,7 +325,7 @@ class ReplicationLinks:
         verb = "trust" if is_distrusted or cause is LinkRejection.NOT_PINNED else "reach"
         self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
         if is_distrusted:
-            await asyncio.to_thread(_send_alert, url, self._tls.anonymous)
+            await asyncio.to_thread(_send_alert, url, self._tls.current.anonymous)
         # Poll /readyz, because each link attempt costs an audit entry.
         while cause in (LinkRejection.FULL, LinkRejection.SLOW):
             self.needs_sync_delay = cause is LinkRejection.SLOW
@@ -339,7 +339,7 @@ class ReplicationLinks:
             async with (
                 asyncio.timeout(connections.CONNECT_TIMEOUT_S),
                 new_session() as session,
-                session.get(url, ssl=self._tls.anonymous, allow_redirects=False) as response,
+                session.get(url, ssl=self._tls.current.anonymous, allow_redirects=False) as response,
             ):
                 return msgspec.json.decode(await response.read(), type=_ErrorBody)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as e:

@@ -75,5 +75,5 @@ async def serve_links_only(
     )
     server.serve(Api(server.name, routes, Metrics(), fallback_error=fallback_error))
     # The dialing node reports a failed handshake itself, together with the flag to correct.
-    listener = Listener(lambda: tls.server, lambda *_: None, server.max_connections)
+    listener = Listener(lambda: tls.current.server, lambda *_: None, server.max_connections)
     await server.listen(listening_socket, None, listener.accept)

@@ -58,7 +58,7 @@ class PeerProxy:
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         return self._session.get().get(
             self._url() + target,
-            ssl=self._tls.anonymous,
+            ssl=self._tls.current.anonymous,
             allow_redirects=False,
             headers={"Authorization": authorization},
             timeout=aiohttp.ClientTimeout(

@@ -19,9 +19,9 @@ from secure_store.vendor.nodekit.http.errors import Headers
 def own_url(config: Config, tls: Tls) -> str:
     """Return this node's URL for clients. `--advertise_url` takes precedence."""
     address = _parse(config.url)
-    if address != config.addr or covers(tls.own_hosts, address.host):
+    if address != config.addr or covers(tls.current.own_hosts, address.host):
         return config.url
-    host = _choose_host(address, tls.own_hosts, tls.peer_hosts)
+    host = _choose_host(address, tls.current.own_hosts, tls.current.peer_hosts)
     if host is None and address.is_wildcard:
         host = socket.gethostname()
     return f"https://{Address(host or address.host, address.port)}"
@@ -34,9 +34,9 @@ def peer_url(known_url: str, config: Config, tls: Tls) -> str:
     except ValueError:
         return known_url
     for url in (known_url, config.replica or config.primary):
-        if url is not None and covers(tls.peer_hosts, _parse(url).host):
+        if url is not None and covers(tls.current.peer_hosts, _parse(url).host):
             return url
-    host = _choose_host(address, tls.peer_hosts, tls.own_hosts)
+    host = _choose_host(address, tls.current.peer_hosts, tls.current.own_hosts)
     return f"https://{Address(host or address.host, address.port)}"
 
 
@@ -51,7 +51,7 @@ class PeerHeader:
 
     def for_url(self, known_url: str) -> Headers:
         """Return the header for the URL at which this node reaches its peer, if there is one."""
-        inputs = known_url, self._tls.peer_hosts
+        inputs = known_url, self._tls.current.peer_hosts
         if inputs != self._inputs:
             url = peer_url(known_url, self._config, self._tls) if known_url else ""
             is_valid = url and url.isascii() and url.isprintable()

@@ -110,11 +110,22 @@ class LinkTlsSettings(NamedTuple):
     tls_min: str
 
 
-class _Contexts(NamedTuple):
+class TlsState(NamedTuple):
     """The contexts and pins built from one version of the certificate files.
 
     A reload creates new contexts, because OpenSSL keeps one certificate per key type and would go
     on presenting an old one.
+
+    Attributes:
+        server: The server context. A client certificate is optional, except on the peer's route.
+        client: The client context for connecting to the peer with this node's certificate.
+        anonymous: A client context that verifies the peer but presents no certificate.
+        pins: The pinned DER certificates, by their SHA-256.
+        own_hosts: The host names and IP addresses in this node's certificate.
+        peer_hosts: The host names and IP addresses in the pinned certificates.
+        file_stamp: A value that changes whenever one of the files does.
+        own_expiry_s: The Unix time at which the first certificate in this node's chain expires.
+        pin_expiry_s: The Unix time at which the first pinned certificate expires.
     """
 
     server: ssl.SSLContext
@@ -129,46 +140,16 @@ class _Contexts(NamedTuple):
 
 
 class Tls:
-    """The node's current TLS contexts and pinned certificates."""
+    """The node's current TLS contexts and pinned certificates.
+
+    Attributes:
+        current: The state of the last successful load. A reload replaces it, so read it for each
+            connection.
+    """
 
     def __init__(self, config: TlsSettings) -> None:
         self._config = config
-        self._contexts = _load(config)
-
-    @property
-    def server(self) -> ssl.SSLContext:
-        """The server context. A client certificate is optional, except on the peer's route."""
-        return self._contexts.server
-
-    @property
-    def client(self) -> ssl.SSLContext:
-        """The client context for connecting to the peer with this node's certificate."""
-        return self._contexts.client
-
-    @property
-    def anonymous(self) -> ssl.SSLContext:
-        """A client context that verifies the peer but presents no certificate."""
-        return self._contexts.anonymous
-
-    @property
-    def own_hosts(self) -> tuple[str, ...]:
-        """The host names and IP addresses in this node's certificate."""
-        return self._contexts.own_hosts
-
-    @property
-    def peer_hosts(self) -> tuple[str, ...]:
-        """The host names and IP addresses in the pinned certificates."""
-        return self._contexts.peer_hosts
-
-    @property
-    def own_expiry_s(self) -> float:
-        """The Unix time at which the first certificate in this node's chain expires."""
-        return self._contexts.own_expiry_s
-
-    @property
-    def pin_expiry_s(self) -> float:
-        """The Unix time at which the first pinned certificate expires."""
-        return self._contexts.pin_expiry_s
+        self.current = _load(config)
 
     def is_peer(self, certificate: bytes | None) -> bool:
         """Return whether a DER certificate, already verified by OpenSSL, is the peer's."""
@@ -177,7 +158,7 @@ class Tls:
         if _authority_files(self._config):
             hosts = _alternative_names([x509.load_der_x509_certificate(certificate)])
             return any(covers(hosts, host) for host in self._config.trusted_hosts)
-        return sha256(certificate).digest() in self._contexts.pins
+        return sha256(certificate).digest() in self.current.pins
 
     def reload_if_changed(self) -> bool:
         """Reload the certificate files if they have changed, and return whether they had.
@@ -186,12 +167,12 @@ class Tls:
             ConfigError: The new files are unusable, perhaps because they are still being written.
                 The old contexts stay in use, and the next call tries again.
         """
-        if _file_stamp(self._config) == self._contexts.file_stamp:
+        if _file_stamp(self._config) == self.current.file_stamp:
             return False
         loaded = _load(self._config)
         if problem := validity_problem(self._config.cert):
             raise ConfigError(f"certificate {self._config.cert}: {problem}")
-        self._contexts = loaded
+        self.current = loaded
         return True
 
 
@@ -216,7 +197,7 @@ def _authority_files(config: TlsSettings) -> tuple[Path, ...]:
     return (config.tls_ca,) if config.tls_ca and not config.peer_certs else ()
 
 
-def _load(config: TlsSettings) -> _Contexts:
+def _load(config: TlsSettings) -> TlsState:
     """Build the contexts from the configured files, or raise `ConfigError`."""
     file_stamp = _file_stamp(config)
     authorities = [each for path in _authority_files(config) for each in _read_certificates(path)]
@@ -242,7 +223,7 @@ def _load(config: TlsSettings) -> _Contexts:
             raise ConfigError(f"--cert/--key: {config.cert} and {config.key}: {problem}")
         context.load_verify_locations(cadata=trusted_der)
     own_hosts = certificate_hosts(config.cert)
-    return _Contexts(
+    return TlsState(
         server,
         client,
         anonymous,

@@ -52,7 +52,7 @@ def create_links(
         admit=lambda *_: None,
         lifecycle=lifecycle,
         authenticate=lambda certificate: None if tls.is_peer(certificate) else _NOT_PINNED,
-        client_ssl=lambda: tls.client,
+        client_ssl=lambda: tls.current.client,
         on_batch=on_batch,
         diagnose=diagnose,
         name_of=lambda _: peer_name,

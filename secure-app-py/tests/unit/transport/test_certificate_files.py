@@ -34,7 +34,7 @@ def der(pair: KeyPair) -> bytes:
 
 
 def presented_certificate(tls: Tls) -> bytes | None:
-    client, _ = shake_hands(tls.client, tls.server, None)
+    client, _ = shake_hands(tls.current.client, tls.current.server, None)
     return client.getpeercert(True)
 
 

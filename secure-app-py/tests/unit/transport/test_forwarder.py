@@ -15,6 +15,8 @@ from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.peers.connection_turns import MAX_HANDSHAKES
 
+STUB_TLS = SimpleNamespace(current=SimpleNamespace(anonymous=True))
+
 
 async def test_replica_waits_while_its_link_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
@@ -28,7 +30,7 @@ async def test_replica_waits_while_its_link_is_up(monkeypatch: pytest.MonkeyPatc
 
     async with RawTestServer(respond_after_an_hour) as primary:
         url = str(primary.make_url("")).rstrip("/")
-        forwarder = Forwarder(SimpleNamespace(anonymous=True), lambda: url)
+        forwarder = Forwarder(STUB_TLS, lambda: url)
         async with forwarder.request("POST", "/terraform/a", {}, b"{}") as response:
             assert response.status == 200
         await forwarder.stop()
@@ -39,7 +41,7 @@ async def test_peer_is_unreachable_during_shutdown() -> None:
         return web.Response()
 
     async with RawTestServer(respond) as primary:
-        arguments = SimpleNamespace(anonymous=True), lambda: str(primary.make_url("")).rstrip("/")
+        arguments = STUB_TLS, lambda: str(primary.make_url("")).rstrip("/")
         forwarder, proxy = Forwarder(*arguments), PeerProxy(*arguments)
         async with forwarder.request("GET", "/status", {}, b""):
             assert await proxy.get("/status", "") == (200, b"")
@@ -65,7 +67,7 @@ async def test_write_is_not_repeated_after_disconnect(method: str, has_crashed: 
     loop = asyncio.get_running_loop()
     async with await loop.create_server(web.Server(drop_response_to_write), "127.0.0.1") as primary:
         url = f"http://127.0.0.1:{primary.sockets[0].getsockname()[1]}"
-        forwarder = Forwarder(SimpleNamespace(anonymous=True), lambda: url)
+        forwarder = Forwarder(STUB_TLS, lambda: url)
         async with forwarder.request("GET", "/list", {}, b""):
             pass  # The write reuses this connection.
         with pytest.raises(ApiError) as raised:
@@ -98,7 +100,7 @@ async def test_burst_connects_gradually_and_slow_requests_block_no_other(
     monkeypatch.setattr(aiohttp.TCPConnector, "connect", count_and_connect)
     async with RawTestServer(respond) as primary:
         url = str(primary.make_url("")).rstrip("/")
-        forwarder = Forwarder(SimpleNamespace(anonymous=True), lambda: url)
+        forwarder = Forwarder(STUB_TLS, lambda: url)
         for _ in range(2):  # The second burst reuses the connections.
             await asyncio.gather(*(forward() for _ in range(all_arrived.parties)))
         await forwarder.stop()

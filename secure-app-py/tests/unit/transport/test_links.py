@@ -77,7 +77,7 @@ class Endpoint:
         self._server = HttpServer("secure-store")
         route = Route("GET", PEER_PATH, self.links.accept, "", None, streams=True)
         self._server.serve(Api("secure-store", [route], Metrics()))
-        listener = Listener(lambda: self.tls.server, self._on_handshake_failed)
+        listener = Listener(lambda: self.tls.current.server, self._on_handshake_failed)
         await self._server.listen(self._socket, None, listener.accept)
         return self
 
@@ -376,7 +376,7 @@ async def test_stalled_handshakes_are_evicted_at_limit(tmp_path: Path) -> None:
     make_openssl_certificate(tmp_path, "a")
     endpoint = Endpoint(tmp_path, "a")
     with bind(endpoint.config.addr, "--addr") as listening:
-        listener = Listener(lambda: endpoint.tls.server, lambda *_: None, max_pending=3)
+        listener = Listener(lambda: endpoint.tls.current.server, lambda *_: None, max_pending=3)
         await listener.accept(listening, asyncio.Protocol, None)
         address = (endpoint.config.addr.host, endpoint.config.addr.port)
         stalled = []
@@ -387,7 +387,7 @@ async def test_stalled_handshakes_are_evicted_at_limit(tmp_path: Path) -> None:
             stalled.append((reader, writer))
         async with asyncio.timeout(20):
             assert await stalled[1][0].read() == b"", "silent connections are evicted first"
-            _, client = await asyncio.open_connection(*address, ssl=endpoint.tls.anonymous)
+            _, client = await asyncio.open_connection(*address, ssl=endpoint.tls.current.anonymous)
             assert await stalled[0][0].read() == b"", "then the oldest handshake is evicted"
         assert not stalled[2][0].at_eof()
         listener.close()

@@ -15,7 +15,7 @@ LOCAL = ("localhost", "127.0.0.1")
 
 def settings(own: tuple[str, ...], peer: tuple[str, ...], **flags: Any) -> tuple[Any, Any]:
     config = SimpleNamespace(**{"replica": None, "primary": None, **flags})
-    return config, SimpleNamespace(own_hosts=own, peer_hosts=peer)
+    return config, SimpleNamespace(current=SimpleNamespace(own_hosts=own, peer_hosts=peer))
 
 
 @pytest.mark.parametrize(
