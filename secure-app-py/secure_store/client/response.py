@@ -18,7 +18,7 @@ from secure_store.client.errors import (
 from secure_store.vendor.nodekit.client.messages import Response
 
 _ERROR_CLASSES = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
-_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class _Fields(dict[str, Any]):
@@ -54,7 +54,7 @@ class NodeResponse:
         """Return the JSON text of one field of the body."""
         fields = _Fields()
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # The lookup below reports it.
-            fields.update(_decode_raw_fields(self._response.body))
+            fields.update(decode_raw_fields(self._response.body))
         text: msgspec.Raw = fields[name]
         return text.copy()
 

@@ -10,6 +10,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.pipeline.access import (
     ESCALATION,
     INVALID_JWT,
@@ -32,7 +33,6 @@ DENIED = "permission denied"
 # `vault agent` logs in again only after a 403 that contains "invalid token".
 INVALID_TOKEN = f"2 errors occurred:\n\t* {DENIED}\n\t* invalid token\n\n"
 NO_CONTENT = Response(b"", 204)
-_encode = msgspec.json.Encoder().encode
 _DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _UNIT_MS = {"ms": 1, "": 1000, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -95,10 +95,10 @@ def envelope(
         b'"wrap_info":null,"warnings":%s,"auth":%s,"mount_type":"%s"}'
     ) % (
         data[1:-1] + b"," if is_flattened else b"",
-        _encode(request.request_id),
+        encode_json(request.request_id),
         data,
-        _encode(warnings or None),
-        _encode(auth),
+        encode_json(warnings or None),
+        encode_json(auth),
         mount_type.encode(),
     )
     return Response(body, status, headers, JSON)
@@ -120,7 +120,7 @@ def no_content(headers: Headers) -> Response:
 
 def error_list(status: int, message: str) -> Response:
     """Build an error response that needs no translation."""
-    return Response(_encode({"errors": [message]}), status, content_type=JSON)
+    return Response(encode_json({"errors": [message]}), status, content_type=JSON)
 
 
 def error_response(request: RequestContext, error: ApiError) -> Response:
@@ -158,7 +158,7 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
         case _:
             pass
     extra_fields = {"definite": error.details["definite"]} if "definite" in error.details else {}
-    return Response(_encode({"errors": errors, **extra_fields}), status, headers, JSON)
+    return Response(encode_json({"errors": errors, **extra_fields}), status, headers, JSON)
 
 
 def _details(error: ApiError) -> list[str]:

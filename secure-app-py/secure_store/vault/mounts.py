@@ -32,6 +32,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.keys.operations import retry_conditional_write, submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
@@ -50,7 +51,6 @@ RESERVED = ("sys", "auth", "identity", "cubbyhole")
 # The endpoints that are followed by the path of a secret. The only other one is `config`.
 SECRET_ENDPOINTS = ("data", "metadata", "delete", "undelete", "destroy", "subkeys")
 _SECRET_VERBS: tuple[Verb, ...] = ("read", "list", "write", "delete", "destroy")
-_encode = msgspec.json.Encoder().encode
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,14 +130,14 @@ async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object
 
 async def list_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/mounts`."""
-    data = _encode(await _visible_mounts(request))
+    data = encode_json(await _visible_mounts(request))
     return envelope(request, data, mount_type="system", is_flattened=True)
 
 
 async def list_ui_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/internal/ui/mounts`, which also lists the authentication methods."""
     data = {"secret": await _visible_mounts(request), "auth": visible_methods(request)}
-    return envelope(request, _encode(data))
+    return envelope(request, encode_json(data))
 
 
 async def read_mount(request: RequestContext) -> Response:
@@ -155,7 +155,7 @@ async def read_mount(request: RequestContext) -> Response:
         enabled, mount = {}, None if set(mount.split("/")).isdisjoint(SECRET_ENDPOINTS) else mount
     if mount is None:
         mount = _implicit_mount(path, request.headers.get("User-Agent", ""))
-    data = _encode({**_describe(mount, enabled), "path": f"{mount}/"})
+    data = encode_json({**_describe(mount, enabled), "path": f"{mount}/"})
     is_flattened = not request.target.startswith("/v1/sys/internal/")
     return envelope(request, data, mount_type="system", is_flattened=is_flattened)
 
@@ -244,7 +244,7 @@ async def _update_enabled(
 
     async def attempt() -> Response:
         version, enabled = await _read_enabled(request)
-        await submit_write(request, (SetOp(MOUNTS_KEY, _encode(update(enabled)), version),))
+        await submit_write(request, (SetOp(MOUNTS_KEY, encode_json(update(enabled)), version),))
         return NO_CONTENT
 
     return await retry_conditional_write(attempt, "the mount table changes too often: try again")

@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.keys import large_values
 from secure_store.api.keys.operations import not_found, submit_write
 from secure_store.api.pipeline import access
@@ -65,7 +66,6 @@ MAX_PATCH_ATTEMPTS = 16
 # Sorts after every key in a folder, because no key contains this character.
 END_OF_FOLDER = "/\U0010ffff"
 _WRAPPER_START = b'{"value":'
-_encode = msgspec.json.Encoder().encode
 VersionNumbers = tuple[int | str, ...]
 
 
@@ -146,7 +146,7 @@ async def subkeys(request: RequestContext) -> Response:
 
 
 def _subkeys(text: bytes, depth: int) -> bytes:
-    return _encode(_field_names(msgspec.json.decode(text), depth))
+    return encode_json(_field_names(msgspec.json.decode(text), depth))
 
 
 async def _read(request: RequestContext, template: bytes, *, names_only: bool = False) -> Response:
@@ -157,7 +157,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     version = state.find(query.version) if query.version else state.newest
     if version is None or not version.number:
         raise not_found()
-    metadata = _encode(_describe_version(request, state, version))
+    metadata = encode_json(_describe_version(request, state, version))
     stored = request.read_value(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
@@ -231,7 +231,7 @@ async def read_metadata(request: RequestContext) -> Response:
         "delete_version_after": format_duration(settings.ttl_ms),
         "custom_metadata": _custom_metadata(state),
     }
-    return envelope(request, _encode(data), headers=request.read_headers())
+    return envelope(request, encode_json(data), headers=request.read_headers())
 
 
 async def list_secrets(request: RequestContext) -> Response:
@@ -270,7 +270,7 @@ async def list_secrets(request: RequestContext) -> Response:
         raise ApiError(400, "too many names for one response: use GET /list, which is paginated")
     if not names:
         raise not_found()
-    data = _encode({"keys": sorted(names)})
+    data = encode_json({"keys": sorted(names)})
     return envelope(request, data, headers=request.read_headers(), warnings=warnings)
 
 
@@ -338,8 +338,8 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
     version = state.find(written.version) if state is not None else None
     # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
-        return envelope(request, _encode({"version": written.version}), headers=headers)
-    return envelope(request, _encode(_describe_version(request, state, version)), headers=headers)
+        return envelope(request, encode_json({"version": written.version}), headers=headers)
+    return envelope(request, encode_json(_describe_version(request, state, version)), headers=headers)
 
 
 async def patch(request: RequestContext) -> Response:
@@ -356,7 +356,7 @@ async def patch(request: RequestContext) -> Response:
             raise not_found()
         stored = request.read_value(key, None)
         if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
-            return envelope(request, _encode(_describe_version(request, state, state.newest)), 404)
+            return envelope(request, encode_json(_describe_version(request, state, state.newest)), 404)
         secret = _as_object(await large_values.resolve(request.service, stored[1]))
         merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (secret, data))
         merged = await _restore_type(request, key, merged)
@@ -391,7 +391,7 @@ def _merge(target: bytes, patch: bytes) -> bytes:
             merged[name] = msgspec.Raw(_merge(old if old.startswith(b"{") else b"{}", raw))
         else:
             merged[name] = new
-    return _encode(merged)
+    return encode_json(merged)
 
 
 async def delete(request: RequestContext) -> Response:
@@ -541,7 +541,7 @@ async def read_config(request: RequestContext) -> Response:
         "cas_required": False,
         "delete_version_after": "0s",
     }
-    return envelope(request, _encode(data))
+    return envelope(request, encode_json(data))
 
 
 async def write_config(request: RequestContext) -> Response:

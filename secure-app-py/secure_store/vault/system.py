@@ -7,6 +7,7 @@ import time
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.core.access.policy import has_irregular_segment
@@ -17,7 +18,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 VERSION = "1.16.0+secure-store"
 _CODE_PARAMETERS = ("activecode", "standbycode", "sealedcode")
 _STATUS_CODE = re.compile("[2-5][0-9][0-9]")
-_encode = msgspec.json.Encoder().encode
 
 
 def health(request: RequestContext) -> Response:
@@ -50,7 +50,7 @@ def health(request: RequestContext) -> Response:
         "version": VERSION,
         **_cluster_fields(request),
     }
-    return Response(_encode(state), code, content_type=JSON)
+    return Response(encode_json(state), code, content_type=JSON)
 
 
 def _cluster_fields(request: RequestContext) -> dict[str, str]:
@@ -69,7 +69,7 @@ def seal_status(request: RequestContext) -> Response:
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
              "recovery_seal": False, "storage_type": "replicated"}  # fmt: skip
-    return Response(_encode(state | _cluster_fields(request)), content_type=JSON)
+    return Response(encode_json(state | _cluster_fields(request)), content_type=JSON)
 
 
 async def leader(request: RequestContext) -> Response:
@@ -96,7 +96,7 @@ async def leader(request: RequestContext) -> Response:
         "leader_cluster_address": "",
         "performance_standby": False,
     }
-    return Response(_encode(data), content_type=JSON)
+    return Response(encode_json(data), content_type=JSON)
 
 
 def unknown_route(path: str) -> ApiError:

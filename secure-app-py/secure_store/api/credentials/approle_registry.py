@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.credentials.login_methods import (
     TokenSettings,
     entry_names,
@@ -56,7 +57,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 MAX_SECRET_IDS = 1000  # Per AppRole.
 MIN_CUSTOM_SECRET_ID_CHARACTERS = 16
-_encode = msgspec.json.Encoder().encode
 
 
 class AppRoleSettings(TokenSettings, frozen=True, kw_only=True):
@@ -273,7 +273,7 @@ async def put(
             settings,
             login_ceilings(context, settings.roles),
         )
-        ops = (SetOp(approle.key, _encode(approle), version), *_index_ops(service, old, approle))
+        ops = (SetOp(approle.key, encode_json(approle), version), *_index_ops(service, old, approle))
         context.detail = f"roles={','.join(settings.roles)}"
         _, headers = await submit_write(context, ops, cache_response=False)
         return approle, headers
@@ -293,7 +293,7 @@ def _index_ops(service: Service, old: AppRole | None, new: AppRole) -> list[Op]:
         return []
     if find_by_role_id(service, new.role_id) is not None:
         raise ApiError(400, "Invalid field", field="role_id", detail="it is already in use")
-    ops: list[Op] = [SetOp(_role_id_key(service, new.role_id), _encode(new.name), expected=0)]
+    ops: list[Op] = [SetOp(_role_id_key(service, new.role_id), encode_json(new.name), expected=0)]
     if old is not None:
         ops.append(DestroyOp(_role_id_key(service, old.role_id), None))
     return ops
@@ -349,7 +349,7 @@ async def create_secret_id(
         ops: tuple[Op, ...] = (
             CheckOp(approle.key, version),
             *removals,
-            SetOp(key, _encode(secret_id)),
+            SetOp(key, encode_json(secret_id)),
         )
         context.detail = f"secret_id_accessor={secret_id.accessor}"
         _, headers = await submit_write(context, ops, cache_response=False, ignore_missing=True)

@@ -8,6 +8,7 @@ from operator import attrgetter
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.credentials import static_tokens, token_lifecycle
 from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.api.keys.operations import write
@@ -40,7 +41,6 @@ from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
-_encode = msgspec.json.Encoder().encode
 
 
 def capabilities(context: RequestContext) -> Response:
@@ -87,7 +87,7 @@ async def list_tokens(context: RequestContext) -> Response:
         return await _list_token_page(service, tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
         rows = [_describe_token(service, each) for each in tokens[start : start + TOKEN_BATCH_SIZE]]
-        encoded_batches.append(_encode(rows)[1:-1])  # Strip the brackets of the JSON array.
+        encoded_batches.append(encode_json(rows)[1:-1])  # Strip the brackets of the JSON array.
         await asyncio.sleep(0)
     return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
 
@@ -190,7 +190,7 @@ async def revoke_token(context: RequestContext) -> Response:
         access.require(context, "admin", "tokens")
     if body.accessor.startswith(FILE_PREFIX):
         return await _revoke_descendants(context, body.accessor)
-    response_body = _encode(TokenRevoked("ok", body.accessor))
+    response_body = encode_json(TokenRevoked("ok", body.accessor))
     try:
         return await write(context, (RevokeOp(body.accessor),), lambda _: response_body)
     except OperationFailedError:
@@ -205,7 +205,7 @@ async def _revoke_descendants(context: RequestContext, name: str) -> Response:
     """Revoke the descendants of a static token, and report where that token remains valid."""
     # A token that was just removed from the file must not create children after this write.
     context.service.reload_access_files(settle=False)
-    cached_body = _encode(TokenRevoked("ok", name))
+    cached_body = encode_json(TokenRevoked("ok", name))
     try:
         response = await write(context, (RevokeOp(name),), lambda _: cached_body)
     except OperationFailedError:

@@ -18,6 +18,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.credentials import token_lifecycle
 from secure_store.api.credentials.login_methods import entry_names, read_entry, retry_on_conflict
 from secure_store.api.credentials.token_lifecycle import Ceilings
@@ -36,7 +37,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 T = TypeVar("T")
 
 _ROLE_NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,127}")
-_encode = msgspec.json.Encoder().encode
 
 
 # --- Reading
@@ -147,7 +147,7 @@ async def enable(
         for other in ("approle", "token", *mount_paths(context.service)):
             if contains_path(other, path) or contains_path(path, other):
                 raise ApiError(400, f"path is already in use at {other}/")
-        return [SetOp(mount.key, _encode(mount), expected=0)]
+        return [SetOp(mount.key, encode_json(mount), expected=0)]
 
     return await _write(context, build_ops)
 
@@ -166,7 +166,7 @@ async def tune(
             description=mount.description if description is None else description,
             inert_settings=mount.inert_settings | inert_settings,
         )
-        return [SetOp(mount.key, _encode(updated), version)]
+        return [SetOp(mount.key, encode_json(updated), version)]
 
     return await _write(context, build_ops)
 
@@ -209,7 +209,7 @@ async def configure(context: RequestContext, mount: Mount, config: IssuerConfig)
         if current.uid != mount.uid:
             raise ApiError(409, f"auth/{mount.path} was replaced during this request")
         updated = replace(current, config=config, key_set=key_set, ceilings=ceilings)
-        return [SetOp(mount.key, _encode(updated), version)]
+        return [SetOp(mount.key, encode_json(updated), version)]
 
     return await _write(context, build_ops)
 
@@ -230,7 +230,7 @@ async def put_role(
         role = JwtRole(settings, token_lifecycle.login_ceilings(context, settings.roles))
         context.detail = f"roles={','.join(settings.roles)}"
         key = mount.roles_prefix + name
-        return [CheckOp(mount.key, mount_version), SetOp(key, _encode(role), version)]
+        return [CheckOp(mount.key, mount_version), SetOp(key, encode_json(role), version)]
 
     return await _write(context, build_ops)
 

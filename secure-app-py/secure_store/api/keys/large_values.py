@@ -14,6 +14,7 @@ from functools import partial
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.pipeline.access import VALUE_REMOVED
 from secure_store.api.service import Service
 from secure_store.core.keyspace.large_values import (
@@ -35,7 +36,6 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 
 CHUNK_BYTES = 128 << 10
 _NONCE_BYTES = 12
-_encode = msgspec.json.Encoder().encode
 
 
 def compress(text: bytes) -> bytes:
@@ -51,12 +51,12 @@ async def upload(service: Service, key: str, compressed: bytes) -> tuple[Op, ...
     offsets = range(0, len(compressed), CHUNK_BYTES)
     manifest = Manifest(secrets.token_hex(16), len(offsets), AESGCM.generate_key(256))
     cipher, tracker = AESGCM(manifest.chunk_key), upload_key(manifest.upload_id)
-    await _write(service, SetOp(tracker, _encode(key)))
+    await _write(service, SetOp(tracker, encode_json(key)))
     for index, offset in enumerate(offsets):
         chunk = cipher.encrypt(_nonce(index), compressed[offset : offset + CHUNK_BYTES], None)
         chunk_key = f"{chunks_prefix(manifest.upload_id)}{index}"
-        await _write(service, CheckOp(tracker, UPLOADING), SetOp(chunk_key, _encode(chunk)))
-    return SetOp(tracker, _encode(key), expected=UPLOADING), SetOp(key, manifest.encode())
+        await _write(service, CheckOp(tracker, UPLOADING), SetOp(chunk_key, encode_json(chunk)))
+    return SetOp(tracker, encode_json(key), expected=UPLOADING), SetOp(key, manifest.encode())
 
 
 async def _write(service: Service, *ops: Op) -> None:

@@ -21,6 +21,7 @@ from typing import TypeVar
 
 import msgspec
 
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.keys import large_values
 from secure_store.api.keys.conditions import IF_MATCH, IF_NONE_MATCH, parse_conditions
 from secure_store.api.pipeline import access
@@ -68,7 +69,6 @@ T = TypeVar("T")
 
 IDEMPOTENCY_TTL_MS = 24 * 3_600_000
 MAX_WRITE_ATTEMPTS = 16
-_encode = msgspec.json.Encoder().encode
 
 _VALUE_TEMPLATE = b'{"key":%s,"value":%s}'
 _VERBS: dict[str, Verb] = {"set": "write", "delete": "delete", "check": "read"}
@@ -123,14 +123,14 @@ def _read_value(
     if text.startswith(MANIFEST_MARK):
         context.value_read = key, version, text  # Only a large value waits after it was read.
         return _read_large_value(context.service, key, text, headers)
-    return Response(_VALUE_TEMPLATE % (_encode(key), text), 200, headers)
+    return Response(_VALUE_TEMPLATE % (encode_json(key), text), 200, headers)
 
 
 async def _read_large_value(
     service: Service, key: str, manifest: bytes, headers: Headers
 ) -> Response:
     text = await large_values.resolve(service, manifest)
-    return Response(_VALUE_TEMPLATE % (_encode(key), text), 200, headers)
+    return Response(_VALUE_TEMPLATE % (encode_json(key), text), 200, headers)
 
 
 async def set_value(context: RequestContext) -> Response:
@@ -139,7 +139,7 @@ async def set_value(context: RequestContext) -> Response:
     key = context.key = validate_key(body.key)
     text = await run_offloaded(compact, bytes(body.value))
     access.require(context, "write", key)
-    response_body = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
+    response_body = b'{"status":"ok","key":%s,"value":%s}' % (encode_json(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
     cached_body = strip_value(response_body)  # A retry gets the value from its own request.
     _, headers = await submit_write(context, (op,), lambda _: cached_body, key=key)
@@ -152,7 +152,7 @@ async def delete(context: RequestContext) -> Response:
     key = context.key = validate_key(body.key)
     access.require(context, "delete", key)
     op = DeleteOp(key, body.expected_version)
-    return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
+    return await write(context, (op,), lambda _: encode_json({"status": "ok", "key": key}), key=key)
 
 
 async def undelete(context: RequestContext) -> Response:
@@ -161,7 +161,7 @@ async def undelete(context: RequestContext) -> Response:
     key = context.key = validate_key(body.key)
     access.require(context, "delete", key)
     op = UndeleteOp(key, body.version)
-    return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
+    return await write(context, (op,), lambda _: encode_json({"status": "ok", "key": key}), key=key)
 
 
 async def destroy(context: RequestContext) -> Response:
@@ -170,7 +170,7 @@ async def destroy(context: RequestContext) -> Response:
     key = context.key = validate_key(body.key)
     access.require(context, "destroy", key)
     op = DestroyOp(key, body.version)
-    return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
+    return await write(context, (op,), lambda _: encode_json({"status": "ok", "key": key}), key=key)
 
 
 async def txn(context: RequestContext) -> Response:
@@ -182,7 +182,7 @@ async def txn(context: RequestContext) -> Response:
         access.require(context, _VERBS[op.op], op.key)
 
     def render(versions: list[int]) -> bytes:
-        return _encode({"status": "ok", "versions": versions})
+        return encode_json({"status": "ok", "versions": versions})
 
     return await write(context, ops, render, report_index=True)
 

@@ -16,7 +16,7 @@ from secure_store.vendor.nodekit.http.request import parse_query
 
 ANONYMOUS = Principal("", ())
 DEGRADED: Headers = (("X-Replication", "degraded"),)
-_encode = msgspec.json.Encoder().encode
+encode_json = msgspec.json.Encoder().encode
 
 
 class Response(msgspec.Struct, gc=False):
@@ -30,7 +30,7 @@ class Response(msgspec.Struct, gc=False):
 
 def json_response(value: object, headers: Headers = ()) -> Response:
     """Build a 200 response with `value` encoded as compact JSON."""
-    return Response(_encode(value), 200, headers)
+    return Response(encode_json(value), 200, headers)
 
 
 class RequestContext:

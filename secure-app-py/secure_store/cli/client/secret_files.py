@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import msgspec
 from dotenv.parser import Binding, parse_stream
 
+from secure_store.client.response import decode_raw_fields
 from secure_store.cli.client.foreign_formats import describe_foreign_format
 from secure_store.vendor.nodekit.formats import encoding
 
@@ -35,7 +36,6 @@ _DAMAGED_WINDOWS_PATH = re.compile(r"[A-Za-z]:(?:\\.*)?[\a\b\f\n\r\t\v]")
 # would make them part of the value.
 _FOREIGN_QUOTES = "\u201c\u201d\u201e\u2018\u2019`"
 _CIPHERTEXT_PREFIXES = ("ENC[AES256_GCM,", "encrypted:")  # Of sops and dotenvx.
-_decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class FileError(ValueError):
@@ -173,7 +173,7 @@ def _describe_ambiguity(source: str, name: str, value: str) -> str:
 def _parse_json(text: str) -> Iterator[FileEntry]:
     try:
         json.loads(text, parse_int=str)  # Unlike msgspec, this reports the line of an error.
-        members = _decode_members(text)
+        members = decode_raw_fields(text)
     except json.JSONDecodeError as e:
         raise FileError(f"line {e.lineno}: invalid JSON: {e.msg} (column {e.colno})") from None
     except msgspec.ValidationError:

@@ -7,6 +7,7 @@ import sys
 
 import msgspec
 
+from secure_store.client.response import decode_raw_fields
 from secure_store.cli.common import expand_path
 from secure_store.client import SecureError
 from secure_store.vendor.nodekit.config.errors import ConfigError
@@ -15,7 +16,6 @@ from secure_store.vendor.nodekit.system.files import write_durably, write_privat
 
 _BINARY_HINT = "add --binary to store it unchanged, as base64"
 _WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
-_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def format_value(value: msgspec.Raw) -> str:
@@ -26,7 +26,7 @@ def format_value(value: msgspec.Raw) -> str:
 
 def fields_of(value: msgspec.Raw) -> dict[str, msgspec.Raw]:
     """Return a secret's fields. As in the Vault API, a non-object has the single field `value`."""
-    return _decode_fields(value) if bytes(value).startswith(b"{") else {"value": value}
+    return decode_raw_fields(value) if bytes(value).startswith(b"{") else {"value": value}
 
 
 def select_field(key: str, value: msgspec.Raw, field: str) -> msgspec.Raw:
