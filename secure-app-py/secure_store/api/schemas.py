@@ -118,28 +118,6 @@ class TxnBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ops: Annotated[tuple[TxnOp, ...], Meta(min_length=1, max_length=MAX_TXN_OPS)]
 
 
-class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /tokens`.
-
-    Attributes:
-        roles: The roles, which must not grant more than the caller has. Example: ["user"]
-        ttl_ms: The lifetime in milliseconds. A token never outlives its parent. Example: 3600000
-        uses: The number of requests that the token may make. By default, there is no limit.
-            Example: 100
-        name: A label for the token list and the audit log. Example: "ci"
-        renewable: Whether the token may extend its lifetime. This requires `ttl_ms`.
-        max_ttl_ms: The longest total lifetime, including renewals. By default, there is no limit.
-            Example: 86400000
-    """
-
-    roles: RoleNames
-    ttl_ms: PositiveMs | None = None
-    uses: UseLimit | None = None
-    name: TokenName = ""
-    renewable: bool = False
-    max_ttl_ms: PositiveMs | None = None
-
-
 class ChildTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /tokens/self/children`.
 
@@ -161,6 +139,16 @@ class ChildTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: TokenName = ""
     renewable: bool = False
     max_ttl_ms: PositiveMs | None = None
+
+
+class TokenBody(ChildTokenBody, frozen=True):
+    """The body of `POST /tokens`.
+
+    Attributes:
+        roles: The roles, which must not grant more than the caller has. Example: ["user"]
+    """
+
+    roles: RoleNames
 
 
 class RenewBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -141,7 +141,7 @@ async def create_child_token(context: RequestContext) -> Response:
     return new_token_response(context, await token_lifecycle.create_child(context, spec))
 
 
-def _token_spec(body: TokenBody | ChildTokenBody, roles: tuple[str, ...]) -> TokenSpec:
+def _token_spec(body: ChildTokenBody, roles: tuple[str, ...]) -> TokenSpec:
     if body.renewable and body.ttl_ms is None:
         raise ApiError(400, "Missing field", field="ttl_ms", detail="a renewable token needs a TTL")
     spec = TokenSpec(
