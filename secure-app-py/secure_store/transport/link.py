@@ -264,8 +264,6 @@ class ReplicationLinks:
 
     def _admit(self, incarnation: _Incarnation, _: bytes | None) -> str | None:
         """Return the reason for rejecting a peer, or None to accept it."""
-        if incarnation.name == self._incarnation.name:
-            return LinkRejection.SELF_CONNECTION
         self.peer_sync_delay_ms = incarnation.sync_delay_ms
         if self._is_full() or self._is_slow():
             reason = DISK_FULL if self._is_full() else DISK_SLOW
