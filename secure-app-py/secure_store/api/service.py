@@ -100,6 +100,10 @@ class RotationRejectedError(Exception):
 class Audit(Protocol):
     """The part of the audit log that the API uses."""
 
+    @property
+    def seq(self) -> int:
+        """The sequence number of the last durable entry."""
+
     def unavailable_reason(self) -> str | None:
         """Return the reason why requests must be rejected now, or None."""
 
@@ -140,10 +144,6 @@ class AuditAccess(Protocol):
 
     async def search(self, text: str, before: int, limit: int) -> tuple[list[bytes], int | None]:
         """Return matching audit lines, newest first, and the start of the next page."""
-
-    @property
-    def durable_seq(self) -> int:
-        """The sequence number of the last durable audit entry."""
 
 
 class Checkpoints(Protocol):

@@ -22,11 +22,6 @@ class AuditAccess:
         self._audit = audit
         self._keyring = keyring
 
-    @property
-    def durable_seq(self) -> int:
-        """The sequence number of the last durable audit entry."""
-        return self._audit.seq
-
     def audit_key(self, key: str) -> str:
         """Return a key's name as the audit log records it: in plaintext or as an HMAC."""
         if not self._hmac_keys or not key:

@@ -146,7 +146,7 @@ class DashboardFeed:
         return [msgspec.Raw(line) for line in lines if not _is_scrape(line)][-count:]
 
     async def _push_audit_lines(self) -> None:
-        newest_seq = self._service.audit_access.durable_seq
+        newest_seq = self._service.audit.seq
         subscribers = [
             subscriber
             for subscriber in self._events.subscribers_of("lines")

@@ -434,7 +434,7 @@ class Engine:
 
     def _prefers_snapshot(self) -> bool:
         """Return whether an empty replica should receive a snapshot instead of the whole log."""
-        is_large = self.writer.log_bytes > MAX_FIRST_COPY_LOG_BYTES
+        is_large = self.writer.space.log_bytes > MAX_FIRST_COPY_LOG_BYTES
         return self.state.is_primary and is_large and self.writer.applied_seq > 0
 
     def _read_unless_damaged(self, read: Callable[[], T]) -> T | None:

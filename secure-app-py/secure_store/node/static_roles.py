@@ -97,7 +97,8 @@ class StaticRoles:
 
 def read_removed_tokens(view: StoreView) -> tuple[int, dict[str, RoleSets]]:
     """Return the version of the replicated copy and its roles by name. Do not change the result."""
-    version, text = view.current(REMOVED_TOKENS_KEY, 0) or (0, b"{}")  # The value never expires.
+    # The value never expires, so the time does not matter.
+    version, text = view.read(REMOVED_TOKENS_KEY, None, 0) or (0, b"{}")
     return version, _decode(text)
 
 

@@ -135,5 +135,5 @@ class WriteGate:
         if not self._copy_bytes:
             return 0
         self.is_disk_full()  # Measure the free space again.
-        reusable_bytes = min(self._engine.writer.unused_bytes, self._copy_bytes // 2)
+        reusable_bytes = min(self._engine.writer.space.unused_bytes, self._copy_bytes // 2)
         return self._copy_bytes - reusable_bytes - self._disk_reserve.usable_bytes

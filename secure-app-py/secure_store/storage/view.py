@@ -270,10 +270,6 @@ class StoreView:
             index.is_replacing or index.replacements != self._replacements
         )
 
-    def current(self, key: str, now_ms: int) -> tuple[int, bytes] | None:
-        """Return a key's current version and JSON text, or None."""
-        return self.read(key, None, now_ms)
-
     def read(self, key: str, number: int | None, now_ms: int) -> tuple[int, bytes] | None:
         """Return the number and JSON text of a readable version, or None. This is the hot path."""
         state = self.state(key)

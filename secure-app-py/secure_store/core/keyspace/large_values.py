@@ -21,7 +21,7 @@ import msgspec
 
 from secure_store.core.keyspace.internal_keys import CHUNKS_PREFIX, UPLOADS_PREFIX
 
-UPLOADING, COMMITTED = 1, 2  # The versions of an upload key.
+UPLOADING = 1  # The version of an upload key while the chunks are being written.
 # Values from clients are stored without whitespace, so no client can forge a manifest.
 MANIFEST_MARK = b" "
 

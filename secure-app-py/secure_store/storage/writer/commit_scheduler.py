@@ -74,7 +74,6 @@ class CommitScheduler:
         self._on_damaged = on_damaged
         self._loop: asyncio.AbstractEventLoop
         self.has_failed = False
-        self.inline_commits = 0
         # The next inline commit and its size.
         self._inline_ops: list[PersistOp] = []
         self._inline_bytes = 0
@@ -161,7 +160,6 @@ class CommitScheduler:
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._fail(e)
             return
-        self.inline_commits += 1
         elapsed_s = time.perf_counter() - started_s
         self._thread.timer.record_inline(elapsed_s)
         self._record_commit_time(elapsed_s)

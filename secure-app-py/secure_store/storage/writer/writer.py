@@ -72,7 +72,7 @@ class Writer:
         condition = threading.Condition()
         self._watermark = SavedWatermark(database, condition)
         self._transactions = Transactions(database, self._watermark, now_ms)
-        self._space = self._transactions.space
+        self.space = self._transactions.space
         self._response_cleanup = ResponseCleanup(database)
         self._thread = WriterThread(self._transactions, condition, quarantine_dir, on_quarantine)
         self._scheduler = CommitScheduler(
@@ -178,8 +178,8 @@ class Writer:
         While space is low, the log is shortened too, because it contains copies of deleted values.
         So do the cached responses of release 0.4.0, which are rewritten once.
         """
-        self._space.is_low = is_space_low
-        if self._space.can_release():
+        self.space.is_low = is_space_low
+        if self.space.can_release():
             self._submit_upkeep(self._release_space)
         if not self._response_cleanup.is_finished:
             self._submit_upkeep(self._clean_up_responses)
@@ -201,21 +201,6 @@ class Writer:
         return self._transactions.commits
 
     @property
-    def inline_commits(self) -> int:
-        """The number of commits that the event loop has synced."""
-        return self._scheduler.inline_commits
-
-    @property
-    def log_bytes(self) -> int:
-        """The size of the replication log."""
-        return self._space.log_bytes
-
-    @property
-    def unused_bytes(self) -> int:
-        """The space within the database file that new rows will reuse."""
-        return self._space.unused_bytes
-
-    @property
     def applied_seq(self) -> int:
         """The last record that the state tables contain."""
         return self._transactions.backlog.applied_seq
@@ -223,7 +208,7 @@ class Writer:
     @property
     def reusable_bytes(self) -> int:
         """The unused space in a database file that cannot shrink."""
-        return 0 if self._space.can_shrink else self._space.unused_bytes
+        return 0 if self.space.can_shrink else self.space.unused_bytes
 
     def start_job(self, job: Callable[[Database], bool], on_done: Callable[[], None]) -> None:
         """Run a job on the writer thread between commits, replacing any running job.
@@ -264,11 +249,11 @@ class Writer:
 
     def _clean_up_responses(self) -> None:
         self._transactions.attempt(self._response_cleanup.run_step)
-        self._space.measure_unused()
+        self.space.measure_unused()
 
     def _release_space(self) -> None:
         # On a full disk, a later tick tries again. Waiting for space here would block deletions.
-        self._transactions.attempt(self._space.release)
+        self._transactions.attempt(self.space.release)
 
 
 def _check_contiguous(verb: str, end_seq: int, first_seq: int, last_seq: int, count: int) -> None:

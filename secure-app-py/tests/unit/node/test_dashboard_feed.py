@@ -25,7 +25,7 @@ class StubNode:
     """A node's parts. The auditor may only read the log, and the clerk only list `open/`."""
 
     node_id = "nodeA"
-    durable_seq = 0
+    seq = 0
 
     def status(self) -> dict[str, object]:
         return {"id": self.node_id}
@@ -39,7 +39,7 @@ class StubNode:
         return (WRITTEN,)
 
     async def entries(self, after_seq: int, limit: int) -> list[bytes]:
-        last = min(self.durable_seq, after_seq + limit)
+        last = min(self.seq, after_seq + limit)
         return [b'{"seq":%d}' % seq for seq in range(after_seq + 1, last + 1)]
 
 
@@ -55,6 +55,7 @@ class Dashboards:
             metrics=Metrics(),
             authorizer=self.node,
             reader=self.node,
+            audit=self.node,
             audit_access=self.node,
         )
         self.feed = DashboardFeed(service, Mock())
@@ -92,7 +93,7 @@ def put(key: str) -> PutValue:
 
 async def test_events_are_filtered_by_permissions(dashboards: Dashboards) -> None:
     auditor, clerk = dashboards.open(AUDITOR), dashboards.open(CLERK)
-    dashboards.node.durable_seq = 2
+    dashboards.node.seq = 2
     dashboards.feed.on_decided([put("open/a"), put("closed/b")])
     assert (await dashboards.next_event(auditor, "lines"))["entries"] == [{"seq": 1}, {"seq": 2}]
     assert await dashboards.next_event(clerk, "keys") == {"there": {"open/a": True}, "more": False}
@@ -113,9 +114,9 @@ async def test_policy_change_is_announced(dashboards: Dashboards) -> None:
 
 async def test_events_are_limited_and_report_overflow(dashboards: Dashboards) -> None:
     auditor = dashboards.open(AUDITOR)
-    dashboards.node.durable_seq = 1
+    dashboards.node.seq = 1
     await dashboards.next_event(auditor, "lines")
-    dashboards.node.durable_seq = 1000
+    dashboards.node.seq = 1000
     event = await dashboards.next_event(auditor, "lines")
     assert event["missed"] == 999 - MAX_LINES
     clerk = dashboards.open(CLERK)

@@ -193,13 +193,13 @@ def test_reads_see_decided_records_and_plans_see_appended(tmp_path: Path) -> Non
     view = StoreView(Database(tmp_path / "store.db", keyring), None)
     change = PutValue("a", 3, b"3", 8, 0)
     view.append((change,), 10)
-    assert view.current("a", 100) == (2, b"2")
+    assert view.read("a", None, 100) == (2, b"2")
     assert view.head_state("a").newest.number == 3
     assert view.has_undecided("a", 9)
     assert view.has_undecided_under("", 9)
     assert not view.has_undecided("a", 10)
     view.make_visible((change,), 10)
-    assert view.current("a", 100) == (3, b"3")
+    assert view.read("a", None, 100) == (3, b"3")
     assert readable_keys(view, "", "") == ["a"]
     view.make_visible((PutValue("aa", 1, b"1", 8, 0),), 11)
     assert readable_keys(view, "", "") == ["a", "aa"]
@@ -210,7 +210,7 @@ def test_reads_see_decided_records_and_plans_see_appended(tmp_path: Path) -> Non
     database.apply_records(records, TokenSet(), 0)
     database.commit()
     view.on_applied(11)
-    assert view.current("a", 100) == (3, b"3")
+    assert view.read("a", None, 100) == (3, b"3")
     assert view.value("a", 1) == VALUE
     assert readable_keys(view, "a", "") == ["a", "aa"]
 

@@ -15,6 +15,7 @@ import sqlite3
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -66,9 +67,16 @@ class WriterHarness:
             quarantine_dir=path,
             now_ms=lambda: 0,
         )
+        self._record_inline = Mock(wraps=self.writer.timer.record_inline)
+        vars(self.writer.timer)["record_inline"] = self._record_inline
         self.writer.start()
         self.last_op_number = 0
         self.last = self.database.last()
+
+    @property
+    def inline_commits(self) -> int:
+        """The number of commits that the event loop has synced."""
+        return self._record_inline.call_count
 
     def _durable(self, number: int, applied_seq: int) -> None:
         self.reports.append((number, applied_seq))
@@ -100,7 +108,7 @@ async def test_small_write_is_committed_inline_in_next_iteration(tmp_path, monke
     assert not harness.reports, "messages to the peer are sent first"
     await asyncio.sleep(0)
     assert harness.committed_ops() == [2], "both in one transaction"
-    assert harness.writer.inline_commits == 1
+    assert harness.inline_commits == 1
     assert harness.open_reader().last() == harness.last
     await harness.writer.stop()
 
@@ -121,7 +129,7 @@ async def test_order_is_kept_when_loop_and_thread_alternate(tmp_path, monkeypatc
             )
     await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.last_op_number])
     assert harness.committed_ops() == sorted(harness.committed_ops())
-    assert 0 < harness.writer.inline_commits < harness.writer.commits, (
+    assert 0 < harness.inline_commits < harness.writer.commits, (
         "both the loop and the thread must have committed"
     )
     log = harness.open_reader().read_log(0, 1_000, 1 << 30)
@@ -138,7 +146,7 @@ async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch)
     for version in range(1, 6):
         harness.append(put("a", version))
         await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.last_op_number])
-    assert harness.writer.inline_commits == 2
+    assert harness.inline_commits == 2
     assert harness.writer.commits == 5
     await harness.writer.stop()
 
@@ -196,7 +204,7 @@ async def test_failed_sync_in_thread_is_retried_only_if_disk_is_full(
     reader.check_rows()
     if error_number == errno.ENOSPC:
         assert (harness.committed_ops(), harness.failures) == ([1, 2], [])
-        assert harness.writer.log_bytes == reader.log_size()[2]
+        assert harness.writer.space.log_bytes == reader.log_size()[2]
     else:
         assert (harness.committed_ops(), reader.last().seq) == ([1], 1)
 
