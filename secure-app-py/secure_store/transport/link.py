@@ -337,7 +337,9 @@ class ReplicationLinks:
             async with (
                 asyncio.timeout(connections.CONNECT_TIMEOUT_S),
                 new_session() as session,
-                session.get(url, ssl=self._tls.current.anonymous, allow_redirects=False) as response,
+                session.get(
+                    url, ssl=self._tls.current.anonymous, allow_redirects=False
+                ) as response,
             ):
                 return msgspec.json.decode(await response.read(), type=_ErrorBody)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as e:

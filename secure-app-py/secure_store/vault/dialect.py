@@ -10,7 +10,6 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.pipeline.access import (
     ESCALATION,
     INVALID_JWT,
@@ -19,7 +18,7 @@ from secure_store.api.pipeline.access import (
     TOO_MANY_INVALID_TOKENS,
     bearer_token,
 )
-from secure_store.api.pipeline.request import Dialect, RequestContext, Response
+from secure_store.api.pipeline.request import Dialect, RequestContext, Response, encode_json
 from secure_store.api.schemas import MAX_TTL_MS, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_refusal

@@ -32,10 +32,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.keys.operations import retry_conditional_write, submit_write
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.api.pipeline.request import RequestContext, Response, encode_json
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.access.policy import Verb, contains_path, has_irregular_segment
 from secure_store.core.keyspace.internal_keys import MOUNTS_KEY

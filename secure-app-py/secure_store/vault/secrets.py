@@ -20,11 +20,10 @@ from typing import Any
 
 import msgspec
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.keys import large_values
 from secure_store.api.keys.operations import not_found, submit_write
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.api.pipeline.request import RequestContext, Response, encode_json
 from secure_store.api.schemas import (
     compact,
     read_json,
@@ -339,7 +338,9 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
     # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
         return envelope(request, encode_json({"version": written.version}), headers=headers)
-    return envelope(request, encode_json(_describe_version(request, state, version)), headers=headers)
+    return envelope(
+        request, encode_json(_describe_version(request, state, version)), headers=headers
+    )
 
 
 async def patch(request: RequestContext) -> Response:
@@ -356,7 +357,9 @@ async def patch(request: RequestContext) -> Response:
             raise not_found()
         stored = request.read_value(key, None)
         if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
-            return envelope(request, encode_json(_describe_version(request, state, state.newest)), 404)
+            return envelope(
+                request, encode_json(_describe_version(request, state, state.newest)), 404
+            )
         secret = _as_object(await large_values.resolve(request.service, stored[1]))
         merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (secret, data))
         merged = await _restore_type(request, key, merged)

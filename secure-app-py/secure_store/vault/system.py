@@ -5,11 +5,8 @@ from __future__ import annotations
 import re
 import time
 
-import msgspec
-
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.api.pipeline.request import RequestContext, Response, encode_json
 from secure_store.core.access.policy import has_irregular_segment
 from secure_store.vault.dialect import JSON, find_token, stable_uuid
 from secure_store.vendor.nodekit.http.errors import ApiError

@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.credentials.login_methods import (
     TokenSettings,
     entry_names,
@@ -34,7 +33,7 @@ from secure_store.api.credentials.login_methods import (
 from secure_store.api.credentials.token_lifecycle import Ceilings, login_ceilings
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import RequestContext
+from secure_store.api.pipeline.request import RequestContext, encode_json
 from secure_store.api.schemas import validate
 from secure_store.api.service import Service
 from secure_store.core.access.policy import check_role_name
@@ -273,7 +272,10 @@ async def put(
             settings,
             login_ceilings(context, settings.roles),
         )
-        ops = (SetOp(approle.key, encode_json(approle), version), *_index_ops(service, old, approle))
+        ops = (
+            SetOp(approle.key, encode_json(approle), version),
+            *_index_ops(service, old, approle),
+        )
         context.detail = f"roles={','.join(settings.roles)}"
         _, headers = await submit_write(context, ops, cache_response=False)
         return approle, headers

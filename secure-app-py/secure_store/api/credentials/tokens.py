@@ -8,12 +8,11 @@ from operator import attrgetter
 
 import msgspec
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.credentials import static_tokens, token_lifecycle
 from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.api.keys.operations import write
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import RequestContext, Response, json_response
+from secure_store.api.pipeline.request import RequestContext, Response, encode_json, json_response
 from secure_store.api.reference.responses import (
     Capabilities,
     Rights,

@@ -15,10 +15,8 @@ import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.credentials import token_lifecycle
 from secure_store.api.credentials.login_methods import entry_names, read_entry, retry_on_conflict
 from secure_store.api.credentials.token_lifecycle import Ceilings
@@ -26,7 +24,7 @@ from secure_store.api.jwt_login import issuer
 from secure_store.api.jwt_login.entries import IssuerConfig, JwtRole, Mount, MountType, RoleSettings
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import RequestContext
+from secure_store.api.pipeline.request import RequestContext, encode_json
 from secure_store.api.schemas import validate_key
 from secure_store.api.service import Service
 from secure_store.core.access.policy import contains_path, has_irregular_segment

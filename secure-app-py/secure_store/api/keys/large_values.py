@@ -14,8 +14,8 @@ from functools import partial
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.pipeline.access import VALUE_REMOVED
+from secure_store.api.pipeline.request import encode_json
 from secure_store.api.service import Service
 from secure_store.core.keyspace.large_values import (
     UPLOADING,

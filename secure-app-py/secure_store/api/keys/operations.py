@@ -21,11 +21,16 @@ from typing import TypeVar
 
 import msgspec
 
-from secure_store.api.pipeline.request import encode_json
 from secure_store.api.keys import large_values
 from secure_store.api.keys.conditions import IF_MATCH, IF_NONE_MATCH, parse_conditions
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.request import DEGRADED, RequestContext, Response, json_response
+from secure_store.api.pipeline.request import (
+    DEGRADED,
+    RequestContext,
+    Response,
+    encode_json,
+    json_response,
+)
 from secure_store.api.schemas import (
     DeleteBody,
     GetQuery,

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 import msgspec
 from dotenv.parser import Binding, parse_stream
 
-from secure_store.client.response import decode_raw_fields
 from secure_store.cli.client.foreign_formats import describe_foreign_format
+from secure_store.client.response import decode_raw_fields
 from secure_store.vendor.nodekit.formats import encoding
 
 _PLAIN_NAME = re.compile(r"[\w./:@+-]+")

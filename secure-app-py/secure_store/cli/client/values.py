@@ -7,9 +7,9 @@ import sys
 
 import msgspec
 
-from secure_store.client.response import decode_raw_fields
 from secure_store.cli.common import expand_path
 from secure_store.client import SecureError
+from secure_store.client.response import decode_raw_fields
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.system.files import write_durably, write_private

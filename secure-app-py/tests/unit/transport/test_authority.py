@@ -26,6 +26,6 @@ def test_each_link_accepts_only_its_own_host(tmp_path: Path) -> None:
     settings = config.parse(flags, {})
     assert accepted_hosts(Tls(settings)) == ["b"]
     assert accepted_hosts(load_witness_tls(settings)) == ["witness"]
-    assert Tls(settings).anonymous.check_hostname
+    assert Tls(settings).current.anonymous.check_hostname
     pinned = config.parse([*flags, f"--peer_cert={tmp_path / 'a'}"], {})
     assert accepted_hosts(Tls(pinned)) == ["a"]
