@@ -16,6 +16,9 @@ The rules are:
   response.
 * A primary that is named in a 421 is verified like any other node. If it is unreachable or
   untrusted, the client tries the configured URLs, and then has the replica forward the request.
+* A disconnected replica cannot distinguish an invalid token from one that it has missed. The client
+  keeps such a token, but looks for the primary only for `PRIMARY_WAIT_S`, because the replica
+  audits every attempt as a denial. Only a watch keeps trying.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from secure_store.client.models import NewToken
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
+from secure_store.vendor.nodekit.client.delivery import Delivery
 from secure_store.vendor.nodekit.client.failover import Limits, limits_for
 from secure_store.vendor.nodekit.client.group import NodeGroup
 from secure_store.vendor.nodekit.client.messages import (
@@ -43,12 +47,13 @@ from secure_store.vendor.nodekit.client.messages import (
     Safety,
     encode_headers,
 )
+from secure_store.vendor.nodekit.client.nodes import Health
 from secure_store.vendor.nodekit.client.numbering import RequestNumbering
 from secure_store.vendor.nodekit.client.review import Verdict
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
 from secure_store.vendor.nodekit.client.streams import Event
-from secure_store.vendor.nodekit.client.transport.transport import Transport
+from secure_store.vendor.nodekit.client.transport.transport import Exchange, Transport
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +71,7 @@ _FROM_PRIMARY = encode_headers({"X-Read-From": "primary"})
 _FROM_ANY = encode_headers({"X-Read-From": "any"})
 _EXISTING_CLUSTER = encode_headers({"X-Existing-Cluster": "true"})
 _NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
+_UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a 503's `reason`
 _LOGIN_PATH, _RENEWAL_PATH = "/login", "/tokens/self/renew"
 
 
@@ -82,6 +88,32 @@ class _Pair(NodeGroup):
         if is_throttled_token(response) and not self.settings.token.is_dynamic:
             return None  # Waiting cannot make the token valid, and would delay the next login.
         return super().review(response)
+
+    def cannot_validate_token(self, response: Response | None) -> bool:
+        """Return whether a replica could not validate the token, and no other node responds."""
+        healthy_count = sum(node.health is Health.UP for node in self.nodes)
+        return healthy_count <= 1 and _is_token_unverified(response)
+
+    async def _fail_over(self, first_attempt: Exchange, limits: Limits, stall_s: float) -> Exchange:
+        """Retry a request, but only for `PRIMARY_WAIT_S` if no node can validate its token."""
+        end_s = math.inf
+
+        def review(response: Response) -> Verdict:
+            nonlocal end_s
+            if _is_token_unverified(response):
+                end_s = min(end_s, response.sent_s + PRIMARY_WAIT_S)
+            is_final = response.sent_s >= end_s and self.cannot_validate_token(response)
+            return None if is_final else self.review(response)
+
+        attempt = await Delivery(
+            first_attempt, limits, self.settings, self.monitor, self.transport, review
+        ).run(stall_s)
+        if (response := attempt.response) is not None and _is_token_unverified(response):
+            message = f"{response.url}: Primary is not reached: {_UNVERIFIED_TOKEN}"
+            raise errors.UnavailableError(
+                message, definite=response.definite, last_response=response
+            )
+        return attempt
 
 
 class _SingleNode(_Pair):
@@ -296,6 +328,8 @@ class Session:
                 error = e
             except errors.NodeError as e:
                 raise _convert_error(e) from None
+            if limit_s >= PRIMARY_WAIT_S and self._group.cannot_validate_token(error.last_response):
+                raise _convert_error(error)  # The replica would reject a fallback too.
             elapsed_s = now() - started_s
             if elapsed_s >= limit_s:
                 wait_s *= 2  # The nodes may be slow rather than silent.
@@ -355,7 +389,8 @@ class Session:
             except errors.UnavailableError as e:
                 if not is_brief and _find_node_without_primary(e) is not None:
                     limits = one_round
-                    await self.sleep(WATCH_RETRY_PAUSE_S)
+                    is_denied = _is_token_unverified(e.last_response)
+                    await self.sleep(PRIMARY_WAIT_S if is_denied else WATCH_RETRY_PAUSE_S)
                 elif limits is one_round:
                     limits = self._limits
                 else:
@@ -376,6 +411,15 @@ def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
     if response is None or response.fields().get("error") not in _NO_PRIMARY_ERRORS:
         return None
     return response.url
+
+
+def _is_token_unverified(response: Response | None) -> bool:
+    """Return whether a disconnected replica has reported that it has no such valid token."""
+    return (
+        response is not None
+        and response.status == 503
+        and response.fields().get("reason") == _UNVERIFIED_TOKEN
+    )
 
 
 def _convert_error(error: errors.NodeError) -> SecureError:

@@ -78,7 +78,7 @@ def _count_failure(context: RequestContext, client: str, reason: str) -> ApiErro
     limiter.record_failure(client, _monotonic_ms())
     # The address's own counter limits a client that tries many role IDs.
     if wait_ms := limiter.record_failure(context.remote, _monotonic_ms()):
-        return access.throttled_error(context.service, TOO_MANY_LOGINS, wait_ms)
+        return access.throttled_error(TOO_MANY_LOGINS, wait_ms)
     return ApiError(401, access.INVALID_LOGIN, headers={"WWW-Authenticate": access.REALM})
 
 

@@ -28,6 +28,8 @@ INVALID_LOGIN = "Invalid role ID or secret ID"
 INVALID_JWT = "Invalid JWT"
 INVALID_SERVICE_ACCOUNT = "Invalid service account token"
 TOO_MANY_INVALID_TOKENS = "Too many invalid tokens"
+# The audit detail of an invalid token that a disconnected replica does not reject with 401.
+UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a message
 VALUE_REMOVED = "The value was removed while it was being read"
 MAX_TOKEN_CHARACTERS = 512
 _TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
@@ -86,12 +88,11 @@ def _count_invalid_token(context: RequestContext) -> ApiError:
     wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
         return invalid_token_error()
-    return throttled_error(service, TOO_MANY_INVALID_TOKENS, wait_ms)
+    return throttled_error(TOO_MANY_INVALID_TOKENS, wait_ms)
 
 
-def throttled_error(service: Service, error: str, wait_ms: int) -> ApiError:
-    """Build and count the 429 for a client that is over a rate limit."""
-    service.metrics.throttled += 1
+def throttled_error(error: str, wait_ms: int) -> ApiError:
+    """Build the 429 for a client that is over a rate limit."""
     return ApiError(429, error, headers={"Retry-After": str(math.ceil(wait_ms / 1000))})
 
 
@@ -199,9 +200,10 @@ def audit_request(
         return None
     context.is_audited = True
     service = context.service
-    service.metrics.unauthenticated += status == 401
+    is_unauthenticated = status == 401 or context.detail == UNVERIFIED_TOKEN
+    service.metrics.unauthenticated += is_unauthenticated
     service.metrics.forbidden += status == 403
-    if status == 401:
+    if is_unauthenticated:
         service.authorizer.log_unauthenticated(context.action)
     if status == 503 and service.audit.unavailable_reason() is not None:
         service.metrics.audit_refusals += 1
@@ -214,7 +216,7 @@ def audit_request(
             context.action, context.remote, context.request_id, who, key, name, roles
         )
         return None
-    outcome = audit_outcome(status)
+    outcome = "denied" if is_unauthenticated else audit_outcome(status)
     return service.audit.append(
         context.action,
         addr=context.remote,

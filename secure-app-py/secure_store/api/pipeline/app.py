@@ -206,6 +206,7 @@ class SecureApi(Api):
             fields = request_fields("internal_error", context.request_id, context.headers)
             log.error("unexpected error in %s", description, exc_info=exception, extra=fields)
             error = internal_error()
+        self._service.metrics.throttled += error.status == 429
         if error.status == 400 and _EXCEEDED_LIMIT.search(error.to_json()):
             log_limit(
                 f"refused a request with status 400: a field of {context.action} is too large"

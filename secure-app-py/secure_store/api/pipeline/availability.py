@@ -66,7 +66,7 @@ def _redirect_if_token_may_be_new(route: Route, context: RequestContext) -> None
     is_local = route.is_node_specific or not route.needs_data  # Only this node can respond.
     if is_current or is_local or not access.request_token(context).startswith(TOKEN_PREFIX):
         return
-    context.detail = "this replica cannot validate the token"
+    context.detail = access.UNVERIFIED_TOKEN
     error = access.not_primary_error(context.service)
     # After a 421, the caller would try to forward this unauthenticated request without a link.
     if should_forward(route, context, error):

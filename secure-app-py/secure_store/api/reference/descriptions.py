@@ -30,8 +30,9 @@ data may be outdated, responds with 503 and a `reason`.
 
 A replica without a link to its primary may have missed a login or a renewal. If an `sst_` token
 seems invalid, that replica responds with 421 instead of 401 or 429, or with 503 if it would forward
-the request. Its audit entry has the detail `this replica cannot validate the token`. Routes about
-the node itself, such as `/status`, still reject the token.
+the request. It counts the request as unauthenticated, and audits it as `denied` with the detail
+`this replica cannot validate the token`. Routes about the node itself, such as `/status`, still
+reject the token.
 """
 
 # What each operation does, by the name of its handler.
