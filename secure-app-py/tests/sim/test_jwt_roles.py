@@ -9,7 +9,7 @@ import pytest
 from secure_store.api.jwt_login import verifier
 from secure_store.api.jwt_login.login import LOGINS_PER_TURN
 from secure_store.core.access import token_quotas
-from store_support.jwt_issuer import ROLE
+from store_support.jwt_issuer import ROLE, signer
 from store_support.simulated_issuer import SimulatedIssuer, configure, enable_mount, log_in
 from store_support.simulated_pair import simulated
 
@@ -87,3 +87,15 @@ async def test_burst_of_logins_is_verified_a_few_at_a_time(pair, monkeypatch):
     assert {reply.status for reply in replies} == {200}
     assert max(counts) == LOGINS_PER_TURN
     assert not pair.a.has_logged("jwt_mounts/")  # An internal key means nothing to an operator.
+
+
+@simulated()
+async def test_value_of_a_rejected_claim_is_not_audited(pair):
+    await enable_mount(pair)
+    await pair.request(pair.a, "POST", JWT_ROLE, {"bound_claims": {"email": "ci@example.com"}})
+    body = {"role": "ci", "jwt": signer().sign(email="ada@example.com")}
+    reply = await pair.request(pair.a, "POST", "/login", body, token="")
+    assert reply.json["detail"].endswith('the JWT has "ada@example.com"')
+    entry = pair.audit_entries(pair.a)[-1]
+    assert entry["detail"].startswith('the claim "email" has no value')
+    assert "ada@" not in str(entry)

@@ -53,7 +53,7 @@ async def log_in(context: RequestContext, path: str, role_name: str, jwt: str) -
                 raise JwtRejectedError(f"{e}, and the issuer's keys cannot be fetched") from None
         return await registry.retry(context, attempt)
     except JwtRejectedError as e:
-        context.detail = f"{e} {context.detail}".rstrip()
+        context.detail = f"{e.reason} {context.detail}".rstrip()
         error = access.INVALID_JWT if mount.type == "jwt" else access.INVALID_SERVICE_ACCOUNT
         headers = {"WWW-Authenticate": access.REALM}
         raise ApiError(401, error, headers=headers, detail=str(e)) from None

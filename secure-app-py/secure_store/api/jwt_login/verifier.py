@@ -3,8 +3,9 @@
 The signature is checked on its own first. The audit entry of a rejected JWT can then name a subject
 that is authentic, and a caller without a signed JWT learns nothing about the JWT roles.
 
-The reason for a rejection goes to the client and the audit log. It quotes the signed claim that has
-failed, but neither the JWT itself nor the values that a JWT role expects.
+The reason for a rejection goes to the client and the audit log. Only the client also receives the
+value of the claim that has failed, because it may be personal data and the log cannot be edited.
+Neither receives the JWT itself or the values that a JWT role expects.
 """
 
 from __future__ import annotations
@@ -33,7 +34,15 @@ _REASONS: dict[type[Exception], str] = {
 
 
 class JwtRejectedError(Exception):
-    """The JWT may not log in, for the reason in the message."""
+    """The JWT may not log in.
+
+    Attributes:
+        reason: The message without the excerpt of a claim's value.
+    """
+
+    def __init__(self, reason: str, excerpt: str = "") -> None:
+        super().__init__(f"{reason}: the JWT has {excerpt}" if excerpt else reason)
+        self.reason = reason
 
 
 class UnknownKeyError(JwtRejectedError):
@@ -131,4 +140,4 @@ def _claim_error(signed: SignedJwt, name: str, problem: str) -> JwtRejectedError
         return JwtRejectedError(f'the claim "{name}" is missing')
     text = json.dumps(value)
     excerpt = text if len(text) <= MAX_QUOTED_CHARACTERS else f"{text[:MAX_QUOTED_CHARACTERS]}..."
-    return JwtRejectedError(f'the claim "{name}" {problem}: the JWT has {excerpt}')
+    return JwtRejectedError(f'the claim "{name}" {problem}', excerpt)
