@@ -141,7 +141,7 @@ class ClientToken(BearerToken):
     login: FileLogin | None = None
 
     def get(self) -> str | None:
-        """Return the token for the next attempt."""
+        """Return the token for the next attempt. Outside `call`, that is the token from `set`."""
         pinned = _pinned_token.get()
         return pinned[1] if pinned is not None and pinned[0] is self else super().get()
 

@@ -133,6 +133,9 @@ class CredentialMethods(ABC):
     async def renew_self(self, *, ttl: Duration | None = None) -> int | None:
         """Extend the lifetime of the client's token, as far as its limits allow.
 
+        After `login_jwt`, this renews the token that `login_jwt` returned, even if the client has
+        since replaced that token for its other calls.
+
         Args:
             ttl: The new lifetime from now, in seconds or as a `timedelta`. The default is the
                 token's original lifetime.
@@ -141,6 +144,7 @@ class CredentialMethods(ABC):
             The new expiry time in UTC milliseconds, or None if the token never expires.
 
         Raises:
+            Unauthenticated: The token has expired or was revoked.
             Refused: The token is not renewable.
         """
         body = _encode_body(**_durations(ttl=ttl))

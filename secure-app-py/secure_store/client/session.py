@@ -72,7 +72,9 @@ _FROM_ANY = encode_headers({"X-Read-From": "any"})
 _EXISTING_CLUSTER = encode_headers({"X-Existing-Cluster": "true"})
 _NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
 _UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a 503's `reason`
-_LOGIN_PATH, _RENEWAL_PATH = "/login", "/tokens/self/renew"
+# A 401 from these paths causes no new login. For a login, it concerns the credentials. A renewal
+# must apply to the token that the application has received, which it may have passed on.
+_TOKEN_PATHS = ("/login", "/tokens/self/renew")
 
 
 class ClientClosedError(errors.UnavailableError):
@@ -211,9 +213,8 @@ class Session:
         safety = Safety.ONCE if idempotency_key is None else Safety.IDEMPOTENT
         headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
         request = Request(method, path, safety, body, headers)
-        if path in (_LOGIN_PATH, _RENEWAL_PATH):  # The queued calls need this token.
-            request.lane = Lane.RENEWAL
-        if path == _LOGIN_PATH:  # Its 401 concerns the credentials, and not the client's token.
+        if path in _TOKEN_PATHS:
+            request.lane = Lane.RENEWAL  # The queued calls need this token.
             return await self._write(request)
         return await self._token.call(partial(self._write, request))
 
@@ -255,7 +256,7 @@ class Session:
             raise_for_status(response, is_read=safety is Safety.READ)
             return NodeResponse(response)
 
-        return await (send() if target == _LOGIN_PATH else self._token.call(send))
+        return await (send() if target in _TOKEN_PATHS else self._token.call(send))
 
     async def _send(
         self, group: NodeGroup, request: Request, limits: Limits | None = None

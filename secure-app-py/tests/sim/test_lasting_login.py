@@ -209,3 +209,15 @@ async def test_watch_outlasts_an_expiry_while_the_primary_is_down(pair):
         await asyncio.sleep(3 * TTL_S)
         await pair.set(await pair.start(), "k", 1)
         assert (await change).value == 1
+
+
+@simulated()
+async def test_renewal_fails_once_the_returned_token_has_ended(pair):
+    async with logged_in(pair) as store:
+        await revoke_tokens(pair)
+        for _ in range(2):  # Before and after the client has replaced the token.
+            with pytest.raises(Unauthenticated):
+                await store.renew_self()
+            await store.get("k")
+        await store.login_jwt("ci", jwt_file=pair.root / "jwt")
+        assert await store.renew_self()
