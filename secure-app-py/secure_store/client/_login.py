@@ -6,6 +6,8 @@ The rules are:
   one login. If the call that runs the login is canceled, another one takes over.
 * The nodes recognize the retry of a write only if it has the same token. All attempts of a request
   therefore use one token, and a write is sent with a new token only if it certainly had no effect.
+* The application may repeat a write with its own idempotency key. If the token has been replaced
+  since the key's first use, the call raises `Unauthenticated` instead of applying the write again.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -31,8 +34,10 @@ T = TypeVar("T")
 
 LOGIN_INTERVAL_S = 1.0  # The pause after a login that was refused, or whose token never worked.
 MAX_LOGINS_PER_CALL = 10  # A call that is queued in a long burst can outlast several tokens.
+MAX_REMEMBERED_KEYS = 10_000
 # Waiting calls poll, because they may run in different threads, greenlets or event loops.
 POLL_RANGE_S = (0.005, 0.2)
+_INVALID_TOKEN = "Authorization token required or invalid"  # noqa: S105 - a message
 
 # The token for all attempts of the current request, and the object that has selected it.
 _pinned_token: ContextVar[tuple[ClientToken, str] | None] = ContextVar("token", default=None)
@@ -59,6 +64,7 @@ class FileLogin:
     Attributes:
         token: The token of the latest successful login.
         accepted_token: The token of the latest successful call, or None before the first one.
+        key_tokens: The token that sent each of the application's recent idempotency keys.
     """
 
     def __init__(
@@ -71,6 +77,7 @@ class FileLogin:
     ) -> None:
         self.token = first_token.token
         self.accepted_token: str | None = None
+        self.key_tokens: OrderedDict[str, str] = OrderedDict()
         self._file = file
         self._request_token = request_token
         self._sleep = sleep
@@ -78,6 +85,24 @@ class FileLogin:
         self._latest = _Attempt()
         # The call that is logging in, by fork generation. A lock could be inherited while held.
         self._runners: dict[int, object] = {}
+
+    def bind_key(self, key: str, token: str) -> bool:
+        """Record that `token` sends an idempotency key, and return whether the key is new.
+
+        Raises:
+            Unauthenticated: An earlier token has sent the key. The next call may use the key again.
+        """
+        is_new = key not in self.key_tokens
+        if self.key_tokens.setdefault(key, token) != token:
+            self.key_tokens.pop(key, None)
+            detail = (
+                f"the token that first sent the idempotency key {key!r} has ended. Check whether "
+                "that write took effect, because another call would apply it again"
+            )
+            raise Unauthenticated(401, {"error": _INVALID_TOKEN, "detail": detail}, definite=False)
+        if len(self.key_tokens) > MAX_REMEMBERED_KEYS:
+            self.key_tokens.popitem(last=False)
+        return is_new
 
     async def replace(self, token: str) -> None:
         """Log in, unless another call replaces `token` first.
@@ -107,10 +132,8 @@ class FileLogin:
         if self.token == token and (error := self._latest.error) is not None:
             if isinstance(error, Unavailable):  # The caller's own request has had no effect.
                 raise Unavailable(f"cannot log in again: {error}", definite=True) from error
-            body = {"error": "Authorization token required or invalid"}
-            raise Unauthenticated(
-                401, body | {"detail": f"cannot log in again: {error}"}
-            ) from error
+            body = {"error": _INVALID_TOKEN, "detail": f"cannot log in again: {error}"}
+            raise Unauthenticated(401, body) from error
 
     async def _log_in(self) -> _Attempt:
         latest = self._latest
@@ -145,11 +168,15 @@ class ClientToken(BearerToken):
         pinned = _pinned_token.get()
         return pinned[1] if pinned is not None and pinned[0] is self else super().get()
 
-    async def call(self, send: Callable[[], Awaitable[T]]) -> T:
-        """Run `send`, and repeat it after a new login if a node rejects the token."""
+    async def call(self, send: Callable[[], Awaitable[T]], key: str = "") -> T:
+        """Run `send`, and repeat it after a new login if a node rejects the token.
+
+        `key` is the request's idempotency key, if the application has chosen one.
+        """
         logins_left = MAX_LOGINS_PER_CALL
         while (login := self.login) is not None:
             token = login.token
+            is_new_key = key and login.bind_key(key, token)
             pin = _pinned_token.set((self, token))
             try:
                 result = await send()
@@ -158,6 +185,8 @@ class ClientToken(BearerToken):
             except Unauthenticated as error:
                 if not (error.definite and logins_left):
                     raise
+                if is_new_key:  # The key has had no effect, so the next token may send it.
+                    login.key_tokens.pop(key, None)
             finally:
                 with suppress(ValueError):  # Garbage collection can run this in another context.
                     _pinned_token.reset(pin)

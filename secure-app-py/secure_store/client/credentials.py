@@ -92,7 +92,9 @@ class CredentialMethods(ABC):
 
         Child tokens and idempotency keys belong to one token, and end with it. If a token ends
         while the outcome of a write is unknown, the write raises `Unauthenticated` with `definite`
-        set to false.
+        set to false. So does the first call that repeats an `idempotency_key` of an ended token,
+        and a further call applies the write again. The client detects such a repetition only among
+        its latest 10,000 keys.
 
         With `jwt` or a pipe, call `renew_self` before the token expires, or log in again.
 

@@ -217,6 +217,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             ttl_ms: The same in milliseconds.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
                 valid for 24 hours, with the same token. By default, each call generates its own.
+                See `login_jwt` for a token that the client replaces.
 
         Returns:
             The result, with the new version number.

@@ -207,7 +207,13 @@ class Session:
     # Writes and requests to one node
 
     async def write(
-        self, method: str, path: str, body: bytes, idempotency_key: str | None
+        self,
+        method: str,
+        path: str,
+        body: bytes,
+        idempotency_key: str | None,
+        *,
+        is_numbered: bool = False,
     ) -> NodeResponse:
         """Send a write to the primary. Only with a key is it retried after an unknown outcome."""
         safety = Safety.ONCE if idempotency_key is None else Safety.IDEMPOTENT
@@ -216,7 +222,8 @@ class Session:
         if path in _TOKEN_PATHS:
             request.lane = Lane.RENEWAL  # The queued calls need this token.
             return await self._write(request)
-        return await self._token.call(partial(self._write, request))
+        application_key = "" if is_numbered else idempotency_key or ""
+        return await self._token.call(partial(self._write, request), application_key)
 
     async def _write(self, request: Request) -> NodeResponse:
         response = await self._send(self._group, request)
@@ -231,7 +238,7 @@ class Session:
         """Send a write whose response the nodes may forget once this call has ended."""
         request, status = self._numbering.open(), None
         try:
-            return await self.write(method, path, body, request.key)
+            return await self.write(method, path, body, request.key, is_numbered=True)
         except Refused as e:
             status = e.status
             raise

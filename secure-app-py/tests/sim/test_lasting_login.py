@@ -8,6 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from secure_store import Unauthenticated, Unavailable
+from secure_store.client import _login
 from store_support.jwt_issuer import ROLE, signer
 from store_support.simulated_issuer import enable_mount
 from store_support.simulated_pair import simulated
@@ -221,3 +222,29 @@ async def test_renewal_fails_once_the_returned_token_has_ended(pair):
             await store.get("k")
         await store.login_jwt("ci", jwt_file=pair.root / "jwt")
         assert await store.renew_self()
+
+
+@pytest.mark.parametrize("is_replaced_earlier", [False, True])
+@simulated()
+async def test_idempotency_key_of_an_ended_token_is_reported(pair, is_replaced_earlier):
+    async with logged_in(pair) as store:
+        await revoke_tokens(pair)  # The first use of a key still logs in.
+        for _ in range(2):
+            assert (await store.set("n", 1, idempotency_key="job")).version == 1
+        await pair.set(pair.a, "n", "newer")
+        await asyncio.sleep(TTL_S)
+        if is_replaced_earlier:
+            await store.get("k")
+        with pytest.raises(Unauthenticated, match="idempotency key 'job'") as raised:
+            await store.set("n", 1, idempotency_key="job")
+        assert (raised.value.definite, (await store.get("n")).value) == (False, "newer")
+        assert (await store.set("n", 1, idempotency_key="job")).version == 3
+
+
+@simulated()
+async def test_client_remembers_only_the_latest_keys_of_the_application(pair, monkeypatch):
+    monkeypatch.setattr(_login, "MAX_REMEMBERED_KEYS", 2)
+    async with logged_in(pair) as store:
+        for key in ("a", "b", "c", None):
+            await store.set("n", 1, idempotency_key=key)
+        assert list(store._session.login.key_tokens) == ["b", "c"]
