@@ -34,9 +34,14 @@ def expand_path(path: str | Path) -> Path:
 
 
 def describe_secret_file(name: str) -> str:
-    """Return a file's name for an error message, unless the name may be the secret itself."""
-    looks_like_path = re.search(r"^[~.]*/|\\|\.[a-z]{2,6}$", name)
-    return name if looks_like_path or os.path.exists(expand_path(name)) else "<hidden>"
+    """Return a file's name for an error message, unless the name may be the secret itself.
+
+    A slash alone does not indicate a path, because base64 contains slashes. The name must look like
+    a path, or its first component must exist.
+    """
+    looks_like_path = re.search(r"^[~.]*/[a-z_.-]+(/|$)|\\|\.[a-z]{2,6}$", name)
+    first_component = re.sub(r"(?<=[^/])/.*", "", name)
+    return name if looks_like_path or os.path.exists(expand_path(first_component)) else "<hidden>"
 
 
 def echo(text: str) -> None:

@@ -122,11 +122,14 @@ def _prepare_approle_login(role_id: str | None, file: str | None, out: str | Non
 
 def _read_credential(option: str, file: str, description: str, out: str | None) -> str:
     """Return the text of a file that `--out` must not replace, or raise `ConfigError`."""
-    if file != "-" and not os.path.exists(expand_path(file)):
+    try:
+        if file != "-":
+            expand_path(file).stat()
+    except OSError as e:
         raise ConfigError(
-            f"{option}: {describe_secret_file(file)}: No such file. Pass the name of a file that "
+            f"{option}: {describe_secret_file(file)}: {e.strerror}. Pass the name of a file that "
             f"contains the {description}"
-        )
+        ) from None
     if out and expand_path(out).resolve() == expand_path(file).resolve():
         raise ConfigError(f"--out: {out} contains the {description} and will not be overwritten")
     try:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
+from pathlib import Path
+
 import pytest
 from click.testing import CliRunner
 
@@ -24,6 +28,9 @@ VARIABLES = {"SECURE_STORE_URL": "127.0.0.1:1"}
         "login --secret_id_file hunter2",
         f"get k {PIN} --token_file hunter2",
         f"token list {PIN} --token_file hunter2",
+        f"get k {PIN} --token_file q8Zr/hunter2+Xw==",
+        f"get k {PIN} --token_file /q8Zr/hunter2+Xw==",
+        "login --secret_id_file my/hunter2",
         "token {token}",
         "get k --version {token}",
         "set k --file {token}",
@@ -41,10 +48,28 @@ def test_usage_error_omits_the_secret(command, monkeypatch):
 
 
 @pytest.mark.parametrize("command", [f"get k {PIN} --token_file", "login --jwt_file"])
-@pytest.mark.parametrize("name", ["web.tokn", "/var/run/stor/jwt"])
-def test_usage_error_names_a_mistyped_file(command, name, monkeypatch):
+@pytest.mark.parametrize(
+    "name", ["web.tokn", "/var/run/stor/jwt", "secrets/tokn", "secrets/wbe/token"]
+)
+def test_usage_error_names_a_mistyped_file(command, name, monkeypatch, tmp_path):
+    (tmp_path / "secrets").mkdir()
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(process, "program", "secure-store")
     result = CliRunner().invoke(main, [*command.split(), name], env=VARIABLES)
     assert (result.exit_code, name.split("/")[-1] + ":" in result.output) == (2, True), (
         result.output
     )
+
+
+def test_usage_error_states_why_a_file_is_inaccessible(monkeypatch, tmp_path):
+    file, stat = tmp_path / "private" / "jwt", Path.stat
+
+    def deny_access(path, **options):  # File modes would not restrict root.
+        if path == file:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        return stat(path, **options)
+
+    monkeypatch.setattr(process, "program", "secure-store")
+    monkeypatch.setattr(Path, "stat", deny_access)
+    result = CliRunner().invoke(main, ["login", "--jwt_file", str(file)], env=VARIABLES)
+    assert (result.exit_code, "jwt: Permission denied" in result.output) == (2, True), result.output
