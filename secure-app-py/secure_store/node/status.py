@@ -92,7 +92,8 @@ def rejoin_reason(state: PairState, config: Config, now_ms: int) -> str | None:
     """Return why a replica that serves reads should not receive a load balancer's clients yet.
 
     The replica may lack writes that the primary has acknowledged alone, and the primary would not
-    hand over to it.
+    hand over to it. That also holds if its stored mode is strict, because the primary may have
+    continued with a replacement for this replica, and may have changed the mode with it.
 
     A node that listens on a loopback address does not wait for its primary to connect, so a local
     script can start the replica first and wait for it. A refused connection to the primary would
