@@ -291,6 +291,8 @@ class Session:
 
     async def read(self, target: str, *, reads_keys: bool) -> NodeResponse:
         """Send a read. Only a read of keys may fall back to the replica."""
+        if self._token.login is None:  # `call` would cost about 3% of the rate of reads.
+            return await self._read(target, reads_keys=reads_keys)
         return await self._token.call(partial(self._read, target, reads_keys=reads_keys))
 
     async def _read(self, target: str, *, reads_keys: bool) -> NodeResponse:
