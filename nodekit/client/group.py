@@ -128,7 +128,8 @@ class NodeGroup:
         while is_queued and attempt.is_parkable and now() < end_s:
             stall_s = max(stall_s, await self.transport.park(attempt, end_s - now(), watch))
             is_queued = attempt.is_queued
-            moved_s = node.dequeued_s if is_queued else attempt.started_s
+            # Abandoned attempts also make room in the queue, so only responses show progress.
+            moved_s = min(node.dequeued_s if is_queued else attempt.started_s, node.last_response_s)
             delay_s = stall_s + min(limits.queue_s, max(0.0, moved_s - created_s))
             end_s = created_s + limits.timeout_s + delay_s
         if (remaining_s := min(attempt.progress_s + node.late_s, end_s) - now()) > 0:

@@ -29,6 +29,20 @@ async def test_long_burst_of_reads_is_not_taken_for_an_outage(pair: SimulatedPai
     assert reads == [1500, 0]
 
 
+@pytest.mark.full
+@simulated()
+async def test_burst_of_reads_does_not_prolong_the_wait_for_a_frozen_primary(
+    pair: SimulatedPair,
+) -> None:
+    async with pair.client() as store:
+        await store.set("k", 1)
+        pair.loop.net.delay_ms = (1, 1)
+        pair.a.pause()
+        started_s = pair.loop.time()
+        await asyncio.gather(*(store.get("k") for _ in range(1500)))
+        assert pair.loop.time() - started_s < PRIMARY_WAIT_S + 0.3
+
+
 @simulated()
 async def test_watch_that_starts_during_a_stall_has_no_gap(pair: SimulatedPair) -> None:
     async def watch_own_write() -> str:
