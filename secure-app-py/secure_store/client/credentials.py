@@ -92,7 +92,9 @@ class CredentialMethods(ABC):
 
         Child tokens and idempotency keys belong to one token, and end with it. If a token ends
         while the outcome of a write is unknown, the write raises `Unauthenticated` with `definite`
-        set to false.
+        set to false. So does the first call that repeats an `idempotency_key` of an ended token,
+        and a further call applies the write again. The client detects such a repetition only among
+        its latest 10,000 keys.
 
         With `jwt` or a pipe, call `renew_self` before the token expires, or log in again.
 
@@ -133,6 +135,9 @@ class CredentialMethods(ABC):
     async def renew_self(self, *, ttl: Duration | None = None) -> int | None:
         """Extend the lifetime of the client's token, as far as its limits allow.
 
+        After `login_jwt`, this renews the token that `login_jwt` returned, even if the client has
+        since replaced that token for its other calls.
+
         Args:
             ttl: The new lifetime from now, in seconds or as a `timedelta`. The default is the
                 token's original lifetime.
@@ -141,6 +146,7 @@ class CredentialMethods(ABC):
             The new expiry time in UTC milliseconds, or None if the token never expires.
 
         Raises:
+            Unauthenticated: The token has expired or was revoked.
             Refused: The token is not renewable.
         """
         body = _encode_body(**_durations(ttl=ttl))

@@ -16,6 +16,9 @@ The rules are:
   response.
 * A primary that is named in a 421 is verified like any other node. If it is unreachable or
   untrusted, the client tries the configured URLs, and then has the replica forward the request.
+* A disconnected replica cannot distinguish an invalid token from one that it has missed. The client
+  keeps such a token, but looks for the primary only for `PRIMARY_WAIT_S`, because the replica
+  audits every attempt as a denial. Only a watch keeps trying.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from secure_store.client.models import NewToken
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
+from secure_store.vendor.nodekit.client.delivery import Delivery
 from secure_store.vendor.nodekit.client.failover import Limits, limits_for
 from secure_store.vendor.nodekit.client.group import NodeGroup
 from secure_store.vendor.nodekit.client.messages import (
@@ -43,12 +47,13 @@ from secure_store.vendor.nodekit.client.messages import (
     Safety,
     encode_headers,
 )
+from secure_store.vendor.nodekit.client.nodes import Health
 from secure_store.vendor.nodekit.client.numbering import RequestNumbering
 from secure_store.vendor.nodekit.client.review import Verdict
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
 from secure_store.vendor.nodekit.client.streams import Event
-from secure_store.vendor.nodekit.client.transport.transport import Transport
+from secure_store.vendor.nodekit.client.transport.transport import Exchange, Transport
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +71,10 @@ _FROM_PRIMARY = encode_headers({"X-Read-From": "primary"})
 _FROM_ANY = encode_headers({"X-Read-From": "any"})
 _EXISTING_CLUSTER = encode_headers({"X-Existing-Cluster": "true"})
 _NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
-_LOGIN_PATH, _RENEWAL_PATH = "/login", "/tokens/self/renew"
+_UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a 503's `reason`
+# A 401 from these paths causes no new login. For a login, it concerns the credentials. A renewal
+# must apply to the token that the application has received, which it may have passed on.
+_TOKEN_PATHS = ("/login", "/tokens/self/renew")
 
 
 class ClientClosedError(errors.UnavailableError):
@@ -82,6 +90,32 @@ class _Pair(NodeGroup):
         if is_throttled_token(response) and not self.settings.token.is_dynamic:
             return None  # Waiting cannot make the token valid, and would delay the next login.
         return super().review(response)
+
+    def cannot_validate_token(self, response: Response | None) -> bool:
+        """Return whether a replica could not validate the token, and no other node responds."""
+        healthy_count = sum(node.health is Health.UP for node in self.nodes)
+        return healthy_count <= 1 and _is_token_unverified(response)
+
+    async def _fail_over(self, first_attempt: Exchange, limits: Limits, stall_s: float) -> Exchange:
+        """Retry a request, but only for `PRIMARY_WAIT_S` if no node can validate its token."""
+        end_s = math.inf
+
+        def review(response: Response) -> Verdict:
+            nonlocal end_s
+            if _is_token_unverified(response):
+                end_s = min(end_s, response.sent_s + PRIMARY_WAIT_S)
+            is_final = response.sent_s >= end_s and self.cannot_validate_token(response)
+            return None if is_final else self.review(response)
+
+        attempt = await Delivery(
+            first_attempt, limits, self.settings, self.monitor, self.transport, review
+        ).run(stall_s)
+        if (response := attempt.response) is not None and _is_token_unverified(response):
+            message = f"{response.url}: Primary is not reached: {_UNVERIFIED_TOKEN}"
+            raise errors.UnavailableError(
+                message, definite=response.definite, last_response=response
+            )
+        return attempt
 
 
 class _SingleNode(_Pair):
@@ -173,17 +207,23 @@ class Session:
     # Writes and requests to one node
 
     async def write(
-        self, method: str, path: str, body: bytes, idempotency_key: str | None
+        self,
+        method: str,
+        path: str,
+        body: bytes,
+        idempotency_key: str | None,
+        *,
+        is_numbered: bool = False,
     ) -> NodeResponse:
         """Send a write to the primary. Only with a key is it retried after an unknown outcome."""
         safety = Safety.ONCE if idempotency_key is None else Safety.IDEMPOTENT
         headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
         request = Request(method, path, safety, body, headers)
-        if path in (_LOGIN_PATH, _RENEWAL_PATH):  # The queued calls need this token.
-            request.lane = Lane.RENEWAL
-        if path == _LOGIN_PATH:  # Its 401 concerns the credentials, and not the client's token.
+        if path in _TOKEN_PATHS:
+            request.lane = Lane.RENEWAL  # The queued calls need this token.
             return await self._write(request)
-        return await self._token.call(partial(self._write, request))
+        application_key = "" if is_numbered else idempotency_key or ""
+        return await self._token.call(partial(self._write, request), application_key)
 
     async def _write(self, request: Request) -> NodeResponse:
         response = await self._send(self._group, request)
@@ -198,7 +238,7 @@ class Session:
         """Send a write whose response the nodes may forget once this call has ended."""
         request, status = self._numbering.open(), None
         try:
-            return await self.write(method, path, body, request.key)
+            return await self.write(method, path, body, request.key, is_numbered=True)
         except Refused as e:
             status = e.status
             raise
@@ -223,7 +263,7 @@ class Session:
             raise_for_status(response, is_read=safety is Safety.READ)
             return NodeResponse(response)
 
-        return await (send() if target == _LOGIN_PATH else self._token.call(send))
+        return await (send() if target in _TOKEN_PATHS else self._token.call(send))
 
     async def _send(
         self, group: NodeGroup, request: Request, limits: Limits | None = None
@@ -251,6 +291,8 @@ class Session:
 
     async def read(self, target: str, *, reads_keys: bool) -> NodeResponse:
         """Send a read. Only a read of keys may fall back to the replica."""
+        if self._token.login is None:  # `call` would cost about 3% of the rate of reads.
+            return await self._read(target, reads_keys=reads_keys)
         return await self._token.call(partial(self._read, target, reads_keys=reads_keys))
 
     async def _read(self, target: str, *, reads_keys: bool) -> NodeResponse:
@@ -296,6 +338,8 @@ class Session:
                 error = e
             except errors.NodeError as e:
                 raise _convert_error(e) from None
+            if limit_s >= PRIMARY_WAIT_S and self._group.cannot_validate_token(error.last_response):
+                raise _convert_error(error)  # The replica would reject a fallback too.
             elapsed_s = now() - started_s
             if elapsed_s >= limit_s:
                 wait_s *= 2  # The nodes may be slow rather than silent.
@@ -355,7 +399,8 @@ class Session:
             except errors.UnavailableError as e:
                 if not is_brief and _find_node_without_primary(e) is not None:
                     limits = one_round
-                    await self.sleep(WATCH_RETRY_PAUSE_S)
+                    is_denied = _is_token_unverified(e.last_response)
+                    await self.sleep(PRIMARY_WAIT_S if is_denied else WATCH_RETRY_PAUSE_S)
                 elif limits is one_round:
                     limits = self._limits
                 else:
@@ -376,6 +421,15 @@ def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
     if response is None or response.fields().get("error") not in _NO_PRIMARY_ERRORS:
         return None
     return response.url
+
+
+def _is_token_unverified(response: Response | None) -> bool:
+    """Return whether a disconnected replica has reported that it has no such valid token."""
+    return (
+        response is not None
+        and response.status == 503
+        and response.fields().get("reason") == _UNVERIFIED_TOKEN
+    )
 
 
 def _convert_error(error: errors.NodeError) -> SecureError:

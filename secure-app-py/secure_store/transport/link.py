@@ -162,7 +162,7 @@ class ReplicationLinks:
             message_type=WireMessage | _Closing,
             key_of=lambda incarnation: incarnation.name,
             admit=self._admit,
-            client_ssl=lambda: tls.client,
+            client_ssl=lambda: tls.current.client,
             versions=(PROTOCOL_VERSION, PROTOCOL_VERSION),
             on_up=self._on_link_up,
             on_down=self._on_link_down,
@@ -264,8 +264,6 @@ class ReplicationLinks:
 
     def _admit(self, incarnation: _Incarnation, _: bytes | None) -> str | None:
         """Return the reason for rejecting a peer, or None to accept it."""
-        if incarnation.name == self._incarnation.name:
-            return LinkRejection.SELF_CONNECTION
         self.peer_sync_delay_ms = incarnation.sync_delay_ms
         if self._is_full() or self._is_slow():
             reason = DISK_FULL if self._is_full() else DISK_SLOW
@@ -325,7 +323,7 @@ class ReplicationLinks:
         verb = "trust" if is_distrusted or cause is LinkRejection.NOT_PINNED else "reach"
         self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
         if is_distrusted:
-            await asyncio.to_thread(_send_alert, url, self._tls.anonymous)
+            await asyncio.to_thread(_send_alert, url, self._tls.current.anonymous)
         # Poll /readyz, because each link attempt costs an audit entry.
         while cause in (LinkRejection.FULL, LinkRejection.SLOW):
             self.needs_sync_delay = cause is LinkRejection.SLOW
@@ -339,7 +337,9 @@ class ReplicationLinks:
             async with (
                 asyncio.timeout(connections.CONNECT_TIMEOUT_S),
                 new_session() as session,
-                session.get(url, ssl=self._tls.anonymous, allow_redirects=False) as response,
+                session.get(
+                    url, ssl=self._tls.current.anonymous, allow_redirects=False
+                ) as response,
             ):
                 return msgspec.json.decode(await response.read(), type=_ErrorBody)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as e:
