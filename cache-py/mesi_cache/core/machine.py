@@ -388,17 +388,8 @@ class Machine:
             self._join_backups.on_loaded(step, key, record)
         self.directory.loaded(step, key, record)
 
-    def load_failed(self, step: Step, key: str, reason: str) -> None:
-        """Report that main memory could not load a key requested by `Step.load`."""
-        self.directory.load_failed(step, key, reason)
 
-    def fetch_from_old_home(self, step: Step, key: str) -> None:
-        """Request `key` from its former home, because local main memory has no record of it."""
-        self.membership.fetch(step, key)
 
-    def page_stored(self, step: Step, source: str, page: PageResponse) -> None:
-        """Report that a page from `Step.take_over` has been stored durably."""
-        self.membership.page_stored(step, source, page)
 
     def needs_new_epoch(self, members: Members) -> bool:
         """Return whether `members` moves keys, as opposed to only completing a change."""
@@ -695,9 +686,6 @@ class Machine:
         self.cache.shorten_ttls(step)
         self.lender.dismiss_all(step)
 
-    def leave(self, step: Step, limit: int) -> None:
-        """Evict up to `limit` lines at shutdown, so their homes need not wait for a lease."""
-        self.cache.evict_lines(step, limit)
 
     def next_tick_ms(self) -> float:
         """Return the latest time for the next `tick`, or infinity if no timer is running."""

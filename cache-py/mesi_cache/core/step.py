@@ -86,7 +86,7 @@ class Step:
     3. `responses`: Deliver these to the waiting clients.
     4. `load`: Read these keys from main memory, and call `Machine.loaded` for each.
     5. `hand_over`: Read the requested records from main memory and send them to their new home.
-    6. `take_over`: Store these pages, and call `Machine.page_stored` for each.
+    6. `take_over`: Store these pages, and call `Membership.page_stored` for each.
     7. `adopt`: Store this member list and a new epoch durably, and call `Machine.adopt`.
     8. `save_view`: Store this state durably, and call `Machine.view_saved`.
     9. `prune`: If this view is still current, delete the keys that this member does not hold from

@@ -349,7 +349,7 @@ class MembershipChanges:
                     else state
                 )
             )
-        self._driver.run(self._machine.page_stored, source, page)
+        self._driver.run(self._machine.membership.page_stored, source, page)
 
     def route_loads(self, keys: Sequence[str]) -> list[str]:
         """Return the keys that local main memory can load.
@@ -375,7 +375,7 @@ class MembershipChanges:
         if await self._memory.transfer.has(key):
             self._driver.load_locally([key])
             return
-        self._driver.run(self._machine.fetch_from_old_home, key)
+        self._driver.run(self._machine.membership.fetch, key)
 
     # --- Operator requests ---
 

@@ -467,7 +467,8 @@ class NodeDriver(ClientCalls):
             await self._failover.hand_over()
         self._executor.is_stopping = True
         await self._executor.wait_for_calls(DRAIN_TIMEOUT_S)
-        self._executor.run(self.machine.leave, MAX_EVICTIONS_AT_STOP)
+        # The homes of evicted lines need not wait for this node's leases.
+        self._executor.run(self.machine.cache.evict_lines, MAX_EVICTIONS_AT_STOP)
         await self._stop_activity()
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()

@@ -38,7 +38,7 @@ class _ManualNode(StepExecutor):
 
     def load(self, key: str) -> None:
         if self._network.store_error:
-            self.run(self.machine.load_failed, key, self._network.store_error)
+            self.run(self.machine.directory.load_failed, key, self._network.store_error)
         else:
             super().load(key)
 

@@ -167,7 +167,7 @@ class SimNode(StepExecutor):
         key = name.removeprefix("load ")
         if self.host.rng.random() < 0.03:
             self.cover("loads_failed")
-            self.run(self.machine.load_failed, key, "the store is unavailable")
+            self.run(self.machine.directory.load_failed, key, "the store is unavailable")
         else:
             self.load(key)
 

@@ -214,7 +214,7 @@ class StepExecutor(ABC):
     def load(self, key: str) -> None:
         if key not in self.disk.records and self.machine.membership.old_home_of(key):
             self.cover("fetched_from_the_old_home")
-            self.run(self.machine.fetch_from_old_home, key)
+            self.run(self.machine.membership.fetch, key)
         else:
             self.run(self.machine.loaded, key, self.disk.records.get(key))
 
@@ -294,4 +294,4 @@ class StepExecutor(ABC):
         if page.next_cursor is None:
             self.disk.received_from = (*self.disk.received_from, source)
         self.disk.flush()
-        self.run(self.machine.page_stored, source, page)
+        self.run(self.machine.membership.page_stored, source, page)

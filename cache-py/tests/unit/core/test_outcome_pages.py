@@ -60,7 +60,7 @@ def test_handover_tolerates_duplicates_and_a_restart(restart_after: int | None) 
 def test_key_is_fetched_once_the_outcomes_have_arrived() -> None:
     home, new_home = old_home(1), Machine(Settings("b", 4, 1_000), MEMBERS, 1)
     step = Step(0, 0)
-    new_home.fetch_from_old_home(step, "k")
+    new_home.membership.fetch(step, "k")
     new_home.tick(step)
     while not new_home.membership.has_outcomes_from("a"):
         ((_, request),) = step.send
