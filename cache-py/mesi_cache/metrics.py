@@ -52,15 +52,13 @@ class Metrics:
         """Return the latency percentiles of hits, misses and writes."""
         return {name: latency.percentiles() for name, latency in self.by_kind().items()}
 
-    def histograms(self) -> bytes:
-        """Return the latency histograms in the Prometheus text format."""
-        return format_histograms("mesi_cache", self.by_kind())
+    def as_prometheus(self, values: dict[str, object]) -> bytes:
+        """Format `values`, the body of `GET /metrics`, and the histograms as Prometheus text."""
+        text = format_prometheus("mesi_cache", values, gauges=_GAUGES, labels=_LABELS)
+        return text + format_histograms("mesi_cache", self.by_kind())
 
     def by_kind(self) -> dict[str, Latency]:
         """Return the latencies of hits, misses and writes by their metric label."""
         return {"hit": self.hit_ms, "miss": self.miss_ms, "write": self.write_ms}
 
 
-def as_prometheus(values: dict[str, object]) -> bytes:
-    """Format the body of `GET /metrics` as Prometheus text."""
-    return format_prometheus("mesi_cache", values, gauges=_GAUGES, labels=_LABELS)

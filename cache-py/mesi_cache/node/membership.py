@@ -95,6 +95,7 @@ class MembershipChanges:
     ) -> None:
         self._config = config
         self._machine = machine
+        self._me = machine.settings.me
         self._memory = memory
         self._driver = driver
         self._conflicts = conflicts
@@ -134,9 +135,6 @@ class MembershipChanges:
 
     # --- Peers and identity ---
 
-    @property
-    def _me(self) -> str:
-        return self._machine.settings.me
 
     def _connect_members(self, members: Members, extra_names: Iterable[str] = ()) -> None:
         peers, state = self._peers, self._memory.members_file.state
@@ -265,35 +263,34 @@ class MembershipChanges:
     async def _adopt(self, members: Members) -> None:
         """Store the member list durably, and then switch to it."""
         async with self._adoption_lock:
-            await self._adopt_locked(members)
+            memory, machine = self._memory, self._machine
+            old_members = machine.membership.members
+            self._verification.discard_result()
+            needs_reset = machine.needs_new_epoch(members)
+            if needs_reset:
+                should_keep = machine.prepare_adoption(members)
+                if self._me in old_members.names or members.is_amendment:
+                    await memory.transfer.keep_only(partial(machine.placement.select, should_keep))
+            if members.lost:
+                await memory.transfer.raise_version_floor()
+            cluster = self._cluster or self._joining_cluster
+            await memory.update_membership(lambda state: state.with_members(members, cluster))
+            epoch = await memory.epoch_file.advance() if needs_reset else memory.epoch_file.epoch
+            # There is no await below, so the switch is atomic.
+            self._cluster = cluster
+            if self._adopting is members:
+                self._adopting = None
+            step = self._driver.step()
+            if needs_reset:
+                self._driver.begin_epoch(epoch)
+            machine.adopt(step, members, epoch)
+            # Notify departed members too.
+            self._connect_members(members, old_members.participants)
+            self._driver.execute(step)
+            self._log_change(old_members, members)
+            if not members.previous:
+                self._tasks.spawn(self._clean_up(members))
 
-    async def _adopt_locked(self, members: Members) -> None:
-        memory, machine = self._memory, self._machine
-        old_members = machine.membership.members
-        self._verification.discard_result()
-        needs_reset = machine.needs_new_epoch(members)
-        if needs_reset:
-            should_keep = machine.prepare_adoption(members)
-            if self._me in old_members.names or members.is_amendment:
-                await memory.transfer.keep_only(partial(machine.placement.select, should_keep))
-        if members.lost:
-            await memory.transfer.raise_version_floor()
-        cluster = self._cluster or self._joining_cluster
-        await memory.update_membership(lambda state: state.with_members(members, cluster))
-        epoch = await memory.epoch_file.advance() if needs_reset else memory.epoch_file.epoch
-        # There is no await below, so the switch is atomic.
-        self._cluster = cluster
-        if self._adopting is members:
-            self._adopting = None
-        step = self._driver.step()
-        if needs_reset:
-            self._driver.begin_epoch(epoch)
-        machine.adopt(step, members, epoch)
-        self._connect_members(members, old_members.participants)  # Notify departed members too.
-        self._driver.execute(step)
-        self._log_change(old_members, members)
-        if not members.previous:
-            self._tasks.spawn(self._clean_up(members))
 
     def on_member_list(self, hello: PeerHello, members: Members) -> None:
         """Note the sender's cluster while joining, and detect conflicting member lists."""

@@ -184,7 +184,6 @@ class NodeDriver(ClientCalls):
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
         self._key_listing = KeyListing(machine, memory, peers, queries)
-        self._bulk_deleter = BulkDeleter(machine, memory, executor, queries)
         self._cluster_view = ClusterView(
             config.node_id,
             machine,
@@ -197,6 +196,13 @@ class NodeDriver(ClientCalls):
         self._failover = Failover(machine, memory, executor, peers)
         self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)
         self.guard = DirectoryGuard(resources, machine, memory, executor, peers, conflicts)
+        # The methods of `Service` that a component implements by itself.
+        self.delete_uncached = BulkDeleter(machine, memory, executor, queries).delete_uncached
+        self.lines = self._diagnostics.lines
+        self.directory = self._diagnostics.directory
+        self.copies = self._cluster_view.copies
+        self.members = self.membership.describe
+        self.change_members = self.membership.request_change
 
     def start(self) -> None:
         """Start the background tasks and connect to the other members."""
@@ -233,21 +239,9 @@ class NodeDriver(ClientCalls):
             return Unavailable(True, reason)
         return await self._key_listing.page(prefix, cursor)
 
-    async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
-        """Delete in bulk those keys of a page that need no invalidation."""
-        return await self._bulk_deleter.delete_uncached(page)
 
-    async def lines(self, limit: int, after: int) -> bytes:
-        """Return the body of `GET /lines`."""
-        return await self._diagnostics.lines(limit, after)
 
-    async def directory(self, key: str) -> DirectoryResponse | Unavailable:
-        """Return the body of `GET /directory`."""
-        return await self._diagnostics.directory(key)
 
-    async def copies(self, search: str, after: str) -> CopiesResponse:
-        """Return the body of `GET /copies`."""
-        return await self._cluster_view.copies(search, after)
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
@@ -260,22 +254,14 @@ class NodeDriver(ClientCalls):
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        return metrics.as_prometheus(self.metrics_json()) + self._metrics.histograms()
+        return self._metrics.as_prometheus(self.metrics_json())
 
     @property
     def is_joining_outdated_cluster(self) -> bool:
         """Whether `--join` leads to a node whose release is too old for a link."""
         return self.membership.is_joining_outdated_cluster
 
-    def members(self) -> MembersResponse:
-        """Return the body of `GET /members`."""
-        return self.membership.describe()
 
-    async def change_members(
-        self, kind: Literal["join", "leave"], url: str, *, lost: bool
-    ) -> MembershipResult:
-        """Handle a join or leave request, and return an HTTP status and body."""
-        return await self.membership.request_change(kind, url, lost=lost)
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
