@@ -34,6 +34,8 @@ class BlockingCache(ABC):
     queryset can use that thread's database connection.
     """
 
+    _source: ResultSource  # The means by which memoized functions reach the cache.
+
     @abstractmethod
     def _operations(self) -> CacheOperations:
         """Return operations that block the calling thread instead of suspending."""
@@ -42,9 +44,6 @@ class BlockingCache(ABC):
     def _home(self, key: str) -> str:
         """Return the name of the key's home without waiting, or "" if it is not known."""
 
-    @abstractmethod
-    def _result_source(self) -> ResultSource:
-        """Return the means by which memoized functions reach the cache."""
 
     get = _in_calling_thread(CacheOperations.get)
     entry = _in_calling_thread(CacheOperations.entry)
@@ -78,5 +77,5 @@ class BlockingCache(ABC):
         Raises:
             TypeError: The function is a coroutine function, or an option is unknown.
         """
-        decorate: Any = functools.partial(Memoized, self._result_source, options=options)
+        decorate: Any = functools.partial(Memoized, self._source, options=options)
         return decorate if function is None else decorate(function)

@@ -109,5 +109,3 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
         self._socket_client._clear_safety = Safety.READ
         self._socket_client._cluster.waits_for_restart = waits_for_restart
 
-    def _result_source(self) -> ResultSource:
-        return self._source

@@ -57,7 +57,7 @@ class Memoized(Generic[P, T]):
 
     def __init__(
         self,
-        get_source: Callable[[], ResultSource],
+        source: ResultSource,
         function: Callable[P, T],
         options: dict[str, Any],
     ) -> None:
@@ -76,23 +76,22 @@ class Memoized(Generic[P, T]):
         functools.update_wrapper(self, function)
         self._function_type = function_type
         self._function = function
-        self._get_source = get_source
+        self._source = source
         self._options = options
         self._cached: CachedFunction | None = None
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result, or compute and cache it."""
-        source = self._get_source()
-        cached = self._cached or self._prepare(source)
+        cached = self._cached or self._prepare()
         key = cached.key_of(*args, **kwargs)
-        value: T = cached.decode_hit(*source.find(key, cached.generation_key))
+        value: T = cached.decode_hit(*self._source.find(key, cached.generation_key))
         if value is not UNSET:
             return value
         call = functools.partial(self._function, *args, **kwargs)
         if not is_in_progress(key):
             text = None
             for _ in range(2):  # The second attempt replaces a result that cannot be decoded.
-                text = _Handoff(source.on_loop(), cached, key).result(call, text)
+                text = _Handoff(self._source.on_loop(), cached, key).result(call, text)
                 if (value := cached.results.decode(text)) is not UNSET:
                     return value
         return call()
@@ -110,25 +109,24 @@ class Memoized(Generic[P, T]):
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
-        return (self._cached or self._prepare(self._get_source())).key_of(*args, **kwargs)
+        return (self._cached or self._prepare()).key_of(*args, **kwargs)
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the result for these arguments on all nodes. Return whether there was one."""
-        return self._get_source().delete(self.key(*args, **kwargs))
+        return self._source.delete(self.key(*args, **kwargs))
 
     def invalidate_all(self) -> None:
         """Invalidate the results for all arguments on all nodes, with a single write.
 
         For a method, this covers all instances.
         """
-        source = self._get_source()
-        source.delete((self._cached or self._prepare(source)).generation_key)
+        self._source.delete((self._cached or self._prepare()).generation_key)
 
-    def _prepare(self, source: ResultSource) -> CachedFunction:
+    def _prepare(self) -> CachedFunction:
         """Derive the function's name at its first use, when its closure is complete."""
-        cached = CachedFunction(self._function, source.serializer, **self._options)
+        cached = CachedFunction(self._function, self._source.serializer, **self._options)
         if self._options.get("prefix") is None:
-            source.names.register(function_name(self._function), self._function, self)
+            self._source.names.register(function_name(self._function), self._function, self)
         self._cached = cached
         return cached
 
