@@ -11,7 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from types import EllipsisType
-from typing import Any
+from typing import Any, NamedTuple
 
 from mesi_cache.core.records import (
     KEEP_TTL,
@@ -50,6 +50,13 @@ OUTAGE_LOG_INTERVAL_S = 10.0
 
 ReadResponse = Found | Missing | Unavailable
 WriteResponse = WriteResult | Unavailable
+
+
+class ClearProgress(NamedTuple):
+    """The result of one step of `clear`. `next_cursor` is None once all keys are deleted."""
+
+    deleted: int
+    next_cursor: str | None
 
 
 class CacheOperations(ABC):
@@ -94,8 +101,8 @@ class CacheOperations(ABC):
         """Replace the expiry time of a key. The outcome is "absent" if it has no value."""
 
     @abstractmethod
-    async def _clear(self, prefix: str) -> int:
-        """Delete all keys that start with `prefix`, and return their number."""
+    async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
+        """Delete some keys that start with `prefix`. The first step has an empty cursor."""
 
     # --- Reading ---
 
@@ -416,6 +423,19 @@ class CacheOperations(ABC):
             ListingUnsupportedError: The backing store is an HTTP origin.
         """
         return await self._clear(check_prefix(prefix))
+
+    async def _clear(self, prefix: str) -> int:
+        """Delete all keys that start with `prefix`, and return their number."""
+        deleted = 0
+        cursor: str | None = ""
+        while cursor is not None:
+            progress = await self._clear_step(prefix, cursor)
+            if isinstance(progress, Unavailable):
+                raise CacheUnavailable(
+                    Unavailable(progress.definite and not deleted, progress.reason), prefix
+                )
+            deleted, cursor = deleted + progress.deleted, progress.next_cursor
+        return deleted
 
     async def _apply(
         self,

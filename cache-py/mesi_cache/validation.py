@@ -19,6 +19,7 @@ from mesi_cache.vendor.nodekit.formats.json_codec import to_json
 
 MAX_TTL_S = 10 * 365 * 86_400
 MAX_IDEMPOTENCY_KEY_LENGTH = 256
+MAX_BATCH = 1000  # Keys in one HTTP request.
 HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 
 Duration: TypeAlias = float | timedelta

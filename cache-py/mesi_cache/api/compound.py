@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from mesi_cache.api.service import KeyPage, Service
 from mesi_cache.core.records import Cas, Delete, Outcome, WriteId
+from mesi_cache.operations import ClearProgress
 from mesi_cache.core.step import Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
 
@@ -18,13 +19,6 @@ RESPONSE_TIMEOUT_S = 4.8  # Every request gets a response within 5 s.
 CLEAR_STEP_S = 2.0  # A step of `clear` starts no further deletes after this time.
 CLEAR_RETRY_S = 0.1
 DELETE_CHUNK_SIZE = 250  # Small enough that other requests wait only a few milliseconds.
-
-
-class ClearProgress(NamedTuple):
-    """The result of one step of `clear`. `next_cursor` is None once all keys are deleted."""
-
-    deleted: int
-    next_cursor: str | None
 
 
 async def touch(

@@ -12,14 +12,13 @@ from multidict import MultiMapping
 
 from mesi_cache.core import records
 from mesi_cache.core.stored_form import MAX_DIGITS, MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
-from mesi_cache.validation import HEADER_SAFE_TEXT
+from mesi_cache.validation import HEADER_SAFE_TEXT, MAX_BATCH
 from mesi_cache.vendor.nodekit.formats import encoding
 from mesi_cache.vendor.nodekit.http import json_body
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.request import parse_query
 
 MAX_NAME_LENGTH = 256  # Of an address, a cursor or a search text.
-MAX_BATCH = 1000
 IDEMPOTENCY_KEY = "Idempotency-Key"
 IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
     "name": IDEMPOTENCY_KEY, "in": "header", "required": False,

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import release_session, take_session
+from mesi_cache.validation import MAX_BATCH
 from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
 from mesi_cache.vendor.nodekit.client.failover import Limits, limits_for
@@ -29,7 +30,6 @@ from mesi_cache.vendor.nodekit.client.nodes import Health
 from mesi_cache.vendor.nodekit.client.settings import Settings
 from mesi_cache.vendor.nodekit.client.transport.transport import Transport
 
-MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
 RETRY_S = 0.1
 CANCEL_WINDOW_S = 300.0  # Half of the time for which the nodes remember a session's latest write.

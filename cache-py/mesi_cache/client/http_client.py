@@ -22,6 +22,7 @@ from mesi_cache.core.records import Delete, Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 from mesi_cache.errors import CacheUnavailable
 from mesi_cache.memoize import Cache, Memoizer, Shared
+from mesi_cache.operations import ClearProgress
 from mesi_cache.operations import (
     CacheOperations,
     ReadResponse,
@@ -194,20 +195,13 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
             return Unavailable(row.definite, row.reason)
         return WriteResult(Outcome("absent" if row.error else "done", row.version))
 
-    async def _clear(self, prefix: str) -> int:
-        deleted = 0
-        cursor: str | None = ""
-        while cursor is not None:
-            body = encode_json({"prefix": prefix, "cursor": cursor})
-            request = Request(
-                "POST", "/clear", self._clear_safety, body, wait_s=CLEAR_STEP_TIMEOUT_S
-            )
-            row = await self._cluster.send_to_any_node(request)
-            if row.definite is not None:
-                is_definite = row.definite and not deleted and self._clear_safety is Safety.ONCE
-                raise CacheUnavailable(Unavailable(is_definite, row.reason), prefix)
-            deleted, cursor = deleted + row.deleted, row.next
-        return deleted
+    async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
+        body = encode_json({"prefix": prefix, "cursor": cursor})
+        request = Request("POST", "/clear", self._clear_safety, body, wait_s=CLEAR_STEP_TIMEOUT_S)
+        row = await self._cluster.send_to_any_node(request)
+        if row.definite is not None:
+            return Unavailable(row.definite and self._clear_safety is Safety.ONCE, row.reason)
+        return ClearProgress(row.deleted, row.next)
 
     def _memoize_target(self) -> tuple[Cache, Serializer | None]:
         return self._memoize_cache, self._codec.serializer

@@ -16,6 +16,7 @@ from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.errors import CacheUnavailable, NotRunning, ValueTooLarge
 from mesi_cache.node import NodeDriver
+from mesi_cache.operations import ClearProgress
 from mesi_cache.operations import CacheOperations, ReadResponse, WriteResponse
 from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run
@@ -81,19 +82,8 @@ class MemberOperations(CacheOperations):
     async def _touch(self, key: str, ttl_ms: int) -> WriteResponse:
         return await self._with_node(lambda node: compound.touch(node, key, ttl_ms))
 
-    async def _clear(self, prefix: str) -> int:
-        deleted = 0
-        cursor: str | None = ""
-        while cursor is not None:
-            progress = await self._clear_step(prefix, cursor)
-            if isinstance(progress, Unavailable):
-                raise CacheUnavailable(
-                    Unavailable(progress.definite and not deleted, progress.reason), prefix
-                )
-            deleted, cursor = deleted + progress.deleted, progress.next_cursor
-        return deleted
 
-    async def _clear_step(self, prefix: str, cursor: str) -> compound.ClearProgress | Unavailable:
+    async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
         """Run one step of `clear`, and retry it while it fails without any effect."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + CLEAR_TIMEOUT_S
