@@ -121,7 +121,7 @@ class MainMemory:
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
         self.restored = self._restore_outcomes(logged)
         sources = {row[0] for row in self.restored.applied}
-        self.members_file = MembersFile.open(config, stored_members, me, sources)
+        self.members_file = MembersFile(config, stored_members, me, sources)
         if file is not None and replication_file.was_salvaged:  # Lost versions must not recur.
             file.set_version_floor(int(time.time() * 1000))
         elif (

@@ -45,7 +45,7 @@ from mesi_cache.core.sequence import first_sequence
 from mesi_cache.node.lifecycle.resources import identity
 from mesi_cache.storage import store_factory
 from mesi_cache.storage.database.sqlite_store import SqliteFile
-from mesi_cache.storage.directory.data_dir import open_directory
+from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.store import LoadResult
@@ -102,7 +102,7 @@ async def _load_records(
     settings: Config, keys: Sequence[str]
 ) -> tuple[MainMemory, dict[str, LoadResult]]:
     """Start main memory with `settings`, and load `keys`."""
-    directory = open_directory(settings.data_dir, identity(settings))
+    directory = LockedDirectory(settings.data_dir, identity(settings))
     memory = MainMemory.open(settings)
     records_by_key: dict[str, LoadResult] = {}
     arrived = asyncio.Event()

@@ -53,9 +53,29 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class LockedDirectory:
     """A data directory that this process has locked, and that belongs to no other node."""
 
-    def __init__(self, directory: data_dir.DataDir[Identity], identity: Identity) -> None:
-        self._directory = directory
-        self._identity = directory.identity or identity
+    def __init__(
+        self,
+        path: Path,
+        identity: Identity,
+        is_own: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Lock the data directory for `identity`, and create it if necessary.
+
+        Args:
+            path: The data directory.
+            identity: This node's identity.
+            is_own: Returns whether the other files show that the directory belongs to this node. If
+                so, a damaged `identity.json` is replaced.
+
+        Raises:
+            ConfigError: The directory belongs to another node, is in use, or is not accessible.
+                Nothing has been written in that case.
+            OSError: The directory cannot be created.
+        """
+        create_directory(path)
+        _set_aside_unusable_files(path, is_own)
+        self._directory = _lock(path, identity)
+        self._identity = self._directory.identity or identity
 
     def is_lock_lost(self) -> bool:
         """Return whether the directory was emptied, deleted, renamed or unmounted."""
@@ -88,27 +108,6 @@ class LockedDirectory:
         self._directory.close()
 
 
-def open_directory(
-    path: Path,
-    identity: Identity,
-    is_own: Callable[[], bool] = lambda: False,
-) -> LockedDirectory:
-    """Lock the data directory for `identity`, and create it if necessary.
-
-    Args:
-        path: The data directory.
-        identity: This node's identity.
-        is_own: Returns whether the other files show that the directory belongs to this node. If so,
-            a damaged `identity.json` is replaced.
-
-    Raises:
-        ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
-            has been written in that case.
-        OSError: The directory cannot be created.
-    """
-    create_directory(path)
-    _set_aside_unusable_files(path, is_own)
-    return LockedDirectory(_lock(path, identity), identity)
 
 
 def _lock(path: Path, identity: Identity) -> data_dir.DataDir[Identity]:

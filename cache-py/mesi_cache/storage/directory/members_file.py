@@ -72,18 +72,14 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MembersFile:
     """Access to `members.json`. `save` blocks on disk I/O."""
 
-    def __init__(self, file: MirroredFile[StoredMembership], state: StoredMembership) -> None:
-        self.file = file
-        self.state = state
 
-    @classmethod
-    def open(
-        cls,
+    def __init__(
+        self,
         config: Config,
         file: MirroredFile[StoredMembership],
         me: str,
         known_members: Iterable[str],
-    ) -> MembersFile:
+    ) -> None:
         """Read the file, or create it from the flags.
 
         Args:
@@ -96,22 +92,21 @@ class MembersFile:
         Raises:
             ConfigError: The file is unreadable, or this node has left the cluster.
         """
+        self.file = file
         state = file.read()
         if state is None:
-            state = _initial_state(config, me, {*known_members})
-            file.write(state)
-            return cls(file, state)
+            self.save(_initial_state(config, me, {*known_members}))
+            return
         if state.has_left:
             raise DirectoryError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
                 "start with --join"
             )
-        members_file = cls(file, state)
-        members_file._apply_corrected_peers(config, has_data=any(known_members))
-        urls = sorted((members_file.state.addresses | {state.me: config.url}).values())
+        self.state: StoredMembership = state
+        self._apply_corrected_peers(config, has_data=any(known_members))
+        urls = sorted((self.state.addresses | {state.me: config.url}).values())
         if state.cluster and not config.join and urls != list(config.members):
             log.info("the stored member list applies instead of --peers: %s", ", ".join(urls))
-        return members_file
 
     @property
     def members(self) -> Members:

@@ -37,34 +37,17 @@ def create_directory(path: Path) -> None:
         create_directory(path.parent)
         with suppress(FileExistsError):  # Another worker was first.
             path.mkdir()
-            _give_to_owner(path.parent, path.name)
+            give_files_to_owner(path.parent, path.name)
         with suppress(PermissionError):  # A sync needs read access, but mkdir does not.
             files.sync_directory(path.parent)
 
 
-def give_files_to_owner(directory: Path) -> None:
-    """Transfer the node's files from root to the owner of `directory`, if this process is root."""
-    _give_to_owner(directory, None)
 
 
-def has_node_files(directory: Path) -> bool:
-    """Return whether `directory` exists and has any file that a node creates."""
-    return any(_is_node_file(path.name) for path in directory.glob("*"))
+def give_files_to_owner(directory: Path, name: str | None = None) -> None:
+    """Transfer the node's files from root to the owner of `directory`, if this process is root.
 
-
-def remove_unfinished_files(directory: Path) -> None:
-    """Delete the temporary files of interrupted writes. The caller must have locked `directory`.
-
-    If root is killed before it has transferred such a file, the directory's owner cannot open the
-    file, and every later write through it would fail.
-    """
-    for path in directory.glob("*.new"):
-        if _is_node_file(path.name):
-            path.unlink(missing_ok=True)
-
-
-def _give_to_owner(directory: Path, name: str | None) -> None:
-    """Transfer the entry `name`, or all of the node's files if `name` is None.
+    If `name` is given, only that entry is transferred.
 
     `files.inherit_owner` would also transfer unrelated files and the contents of subdirectories.
     """
@@ -83,6 +66,24 @@ def _give_to_owner(directory: Path, name: str | None) -> None:
                 files.transfer_from_root(entry, descriptor, owner)
     finally:
         os.close(descriptor)
+
+
+def has_node_files(directory: Path) -> bool:
+    """Return whether `directory` exists and has any file that a node creates."""
+    return any(_is_node_file(path.name) for path in directory.glob("*"))
+
+
+def remove_unfinished_files(directory: Path) -> None:
+    """Delete the temporary files of interrupted writes. The caller must have locked `directory`.
+
+    If root is killed before it has transferred such a file, the directory's owner cannot open the
+    file, and every later write through it would fail.
+    """
+    for path in directory.glob("*.new"):
+        if _is_node_file(path.name):
+            path.unlink(missing_ok=True)
+
+
 
 
 def _is_node_file(name: str) -> bool:

@@ -62,7 +62,8 @@ class Checkpointer:
         self._logged_outage = ""  # The `outage_reason` that was logged last.
         # A task that needs both locks takes them in this order.
         self._checkpoint_lock = asyncio.Lock()
-        self._save_lock = asyncio.Lock()
+        # While this is held, no record moves from the unsaved writes to the store.
+        self.save_lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Save logged records every second, or immediately if a write is waiting for it."""
@@ -131,7 +132,7 @@ class Checkpointer:
         Args:
             log_start: A result of `CommitLog.rotate`, which the store records with the writes.
         """
-        async with self._save_lock:
+        async with self.save_lock:
             if self._log.is_stalled:
                 return False
             position, listener = self._log.appended, self._listener()
@@ -169,16 +170,11 @@ class Checkpointer:
         if (self._unsaved.count or self._unsaved.last_uses) and self._listener().may_save():
             await self.checkpoint()
 
-    @asynccontextmanager
-    async def saves_paused(self) -> AsyncIterator[None]:
-        """Let no record move from the unsaved writes to the store during the block."""
-        async with self._save_lock:
-            yield
 
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Do the same as `saves_paused`, and also keep the log segments as they are."""
-        async with self._checkpoint_lock, self._save_lock:
+        """Prevent saves during the block, and keep the log segments as they are."""
+        async with self._checkpoint_lock, self.save_lock:
             yield
 
     @property

@@ -124,7 +124,7 @@ class Loader:
         """
         if self._has_origin:
             return None
-        async with self._checkpoints.saves_paused():  # A save would remove newer unsaved records.
+        async with self._checkpoints.save_lock:  # A save would remove newer unsaved records.
             stored = await self._read_store(keys)
         records: list[Record | None] = []
         for key, record in zip(keys, stored, strict=True):

@@ -16,7 +16,7 @@ from mesi_cache.core.records import LogEntry, Outcome, Record
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
-from mesi_cache.storage.directory.data_dir import Identity, open_directory
+from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory
 from mesi_cache.storage.directory.epoch_file import EpochRecord, epoch_record_file
 from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.integrity.inspection import inspect
@@ -196,15 +196,15 @@ async def test_damaged_row_does_not_fail_the_other_keys_of_a_load(store: SqliteS
 
 
 def test_directory_is_opened_only_by_its_owner(tmp_path: Path) -> None:
-    with closing(open_directory(tmp_path, IDENTITY)) as directory:
+    with closing(LockedDirectory(tmp_path, IDENTITY)) as directory:
         directory.claim()
         with pytest.raises(DirectoryInUseError):
-            open_directory(tmp_path, IDENTITY)
+            LockedDirectory(tmp_path, IDENTITY)
     with pytest.raises(ConfigError):
-        open_directory(tmp_path, Identity(IDENTITY.service, "b", IDENTITY.cluster))
+        LockedDirectory(tmp_path, Identity(IDENTITY.service, "b", IDENTITY.cluster))
     (tmp_path / "identity.json").write_bytes(b"damaged")
     with pytest.raises(ConfigError):
-        open_directory(tmp_path, IDENTITY)
+        LockedDirectory(tmp_path, IDENTITY)
     assert not list(tmp_path.glob("damaged-*"))
-    open_directory(tmp_path, IDENTITY, is_own=lambda: True).close()
+    LockedDirectory(tmp_path, IDENTITY, is_own=lambda: True).close()
     assert [path.read_bytes() for path in tmp_path.glob("damaged-*/identity.json")] == [b"damaged"]
