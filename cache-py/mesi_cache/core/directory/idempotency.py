@@ -76,8 +76,6 @@ class IdempotencyTable:
     def __contains__(self, name: str) -> bool:
         return name in self._entries
 
-    def __len__(self) -> int:
-        return len(self._entries)
 
     def outcome(self, key: IdempotencyKey, now_ms: float, cluster_ms: float) -> Outcome | None:
         """Look up an idempotency key, after discarding expired entries.

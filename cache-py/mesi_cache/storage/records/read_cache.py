@@ -22,8 +22,6 @@ class ReadCache:
         self._records: OrderedDict[str, Record] = OrderedDict()
         self.size_bytes = 0
 
-    def __len__(self) -> int:
-        return len(self._records)
 
     def clear(self) -> None:
         """Discard all records, because the store has changed in bulk."""

@@ -142,7 +142,7 @@ def test_key_expires_after_retention_time() -> None:
     for jumped_ms in (cluster_ms * 2, 0):
         assert table.outcome(key, RETENTION_MS - 1, jumped_ms) == recorded
     assert table.outcome(key, RETENTION_MS, 0) is None
-    assert len(table) == 0
+    assert table.rows() == ()
     # A restored table has only the wall clock to determine the remaining time.
     assert restarted.outcome(key, 0, cluster_ms + RETENTION_MS - 1) == recorded
     assert restarted.outcome(key, 1, cluster_ms + RETENTION_MS) is None

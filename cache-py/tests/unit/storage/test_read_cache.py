@@ -27,7 +27,8 @@ def test_returns_latest_record_within_size_limit(puts: list[tuple[str, int | Non
         assert cache.size_bytes <= MAX_BYTES
         for other_key in "abcdefgh":
             assert cache.get(other_key) in (None, newest.get(other_key))
-    assert cache.size_bytes >= len(cache) * OVERHEAD_BYTES
+    cached_count = sum(cache.get(key) is not None for key in newest)
+    assert cache.size_bytes >= cached_count * OVERHEAD_BYTES
 
 
 def test_evicts_least_recently_used() -> None:
@@ -46,7 +47,7 @@ def test_oversized_record_removes_previous_one() -> None:
     cache.put("a", Record(b"1", 1))
     cache.put("a", Record(b"x" * MAX_BYTES, 2))
     assert cache.get("a") is None
-    assert (len(cache), cache.size_bytes) == (0, 0)
+    assert cache.size_bytes == 0
 
 
 def test_zero_limit_disables_cache() -> None:
