@@ -90,6 +90,7 @@ from mesi_cache.core.near.borrower import Borrower
 from mesi_cache.core.step import Found
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.background import BackgroundLoop, Waiter, shared_loop
+from mesi_cache.vendor.nodekit.system.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -173,8 +174,7 @@ class NearCache:
                 loop.call_soon_threadsafe(released.set)
 
         self.start_release(notify)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(released.wait(), RELEASE_TIMEOUT_S)
+        await wait_for_event(released, RELEASE_TIMEOUT_S)
 
     def release_blocking(self) -> None:
         """Do the same as `release`, from code without an event loop."""

@@ -350,7 +350,6 @@ def _local_urls() -> set[str]:
 def _notify_after_fork() -> None:
     for member in list(running_members):
         member.after_fork()
-    running_members.clear()
 
 
 async def _has_lost_files(resources: MemberResources) -> bool:

@@ -116,8 +116,7 @@ class MainMemory:
         self.store = open_store(
             config, me, self._reader, self._writer, logged, self.clock.now_ms, self._record_commit
         )
-        self._file_store = self.store if isinstance(self.store, FileStore) else None
-        file = self._file_store.file if self._file_store else None
+        file = self.store.file if isinstance(self.store, FileStore) else None
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
         self.restored = self._restore_outcomes(logged)
         sources = {row[0] for row in self.restored.applied}
@@ -203,9 +202,9 @@ class MainMemory:
 
     def position(self) -> int:
         """Return how far the durable data reaches. `integrity/inspection.py` defines this."""
-        if self._write_log is None or self._file_store is None:
+        if self._write_log is None or not isinstance(self.store, FileStore):
             return 0
-        return self._write_log.progress.synced_offset + self._file_store.file.commit_count
+        return self._write_log.progress.synced_offset + self.store.file.commit_count
 
     def _restore_outcomes(self, logged: Sequence[LogEntry]) -> RestoredState:
         stored = self.store.read_saved_state()
@@ -320,8 +319,8 @@ class MainMemory:
                 self._write_log.verify_files()
 
         await asyncio.get_running_loop().run_in_executor(self._reader, verify)
-        if self._file_store is not None:
-            await self._file_store.verify_files()
+        if isinstance(self.store, FileStore):
+            await self.store.verify_files()
 
     # --- Shutdown ---
 

@@ -64,3 +64,4 @@ SET_LAST_USES = (
 COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
 COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
 COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"
+NEXT_RETRY_MS = "SELECT coalesce(min(again_ms), 1 << 62) FROM owed"

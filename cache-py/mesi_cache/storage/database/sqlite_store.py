@@ -229,7 +229,7 @@ class SqliteFile:
         self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
         self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
         self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
-        self.next_retry_ms = self._query_next_retry_ms()
+        self.next_retry_ms = self._count(sql.NEXT_RETRY_MS)
 
     def _connect(self) -> sqlite3.Connection:
         uri = f"{self.path.absolute().as_uri()}?vfs=unix-excl" if self.is_exclusive else None
@@ -493,7 +493,7 @@ class SqliteFile:
             self._save_pending(pending)
             if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
                 self.pending_count = self._count(sql.COUNT_PENDING)
-                self.next_retry_ms = self._query_next_retry_ms()
+                self.next_retry_ms = self._count(sql.NEXT_RETRY_MS)
             for start in range(0, len(removed), _MAX_PARAMETERS):
                 chunk = removed[start : start + _MAX_PARAMETERS]
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
@@ -624,8 +624,8 @@ class SqliteFile:
         for bucket_number, version in rows:
             if bucket_number < 0:
                 self._set_version_floor(version)
-                continue
-            self._writer.execute(sql.RAISE_FLOOR, (bucket_number, version))
+            else:
+                self._writer.execute(sql.RAISE_FLOOR, (bucket_number, version))
 
     def prune_page(self, table: str, after: str, select: KeySelector) -> str | None:
         """Delete unwanted keys from one page of `table`. Return the next cursor, if any."""
@@ -820,8 +820,6 @@ class SqliteFile:
         self.size_changes += self._changed_sizes
         self.next_sweep_ms = self._query_next_sweep_ms()
 
-    def _query_next_retry_ms(self) -> int:
-        return self._count("SELECT coalesce(min(again_ms), 1 << 62) FROM owed")
 
     def _query_next_sweep_ms(self) -> int:
         """Return the cluster time from which a save will have an expired value to remove."""
