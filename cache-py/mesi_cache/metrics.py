@@ -60,5 +60,3 @@ class Metrics:
     def by_kind(self) -> dict[str, Latency]:
         """Return the latencies of hits, misses and writes by their metric label."""
         return {"hit": self.hit_ms, "miss": self.miss_ms, "write": self.write_ms}
-
-

@@ -44,7 +44,6 @@ class BlockingCache(ABC):
     def _home(self, key: str) -> str:
         """Return the name of the key's home without waiting, or "" if it is not known."""
 
-
     get = _in_calling_thread(CacheOperations.get)
     entry = _in_calling_thread(CacheOperations.entry)
     ttl = _in_calling_thread(CacheOperations.ttl)

@@ -108,4 +108,3 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
         """
         self._socket_client._clear_safety = Safety.READ
         self._socket_client._cluster.waits_for_restart = waits_for_restart
-

@@ -159,7 +159,6 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
         node = client._member.node if (client := self._client) is not None else None
         return "" if node is None else node.machine.placement.home(check_key(key))
 
-
     def _find(self, key: str, generation_key: str) -> Sequence[Found | None]:
         operations = self.inner().for_threads
         operations.record_caller()

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import release_session, take_session
-from mesi_cache.validation import MAX_BATCH
 from mesi_cache.errors import CacheError, Untrusted, WrongService
+from mesi_cache.validation import MAX_BATCH
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
 from mesi_cache.vendor.nodekit.client.failover import Limits, limits_for
 from mesi_cache.vendor.nodekit.client.group import NodeGroup

@@ -22,9 +22,9 @@ from mesi_cache.core.records import Delete, Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 from mesi_cache.errors import CacheUnavailable
 from mesi_cache.memoize import Cache, Memoizer, Shared
-from mesi_cache.operations import ClearProgress
 from mesi_cache.operations import (
     CacheOperations,
+    ClearProgress,
     ReadResponse,
     WriteResponse,
     found_or_raise,

@@ -388,9 +388,6 @@ class Machine:
             self._join_backups.on_loaded(step, key, record)
         self.directory.loaded(step, key, record)
 
-
-
-
     def needs_new_epoch(self, members: Members) -> bool:
         """Return whether `members` moves keys, as opposed to only completing a change."""
         moves_keys = bool(members.previous) or members.names != self.membership.members.names
@@ -685,7 +682,6 @@ class Machine:
         """
         self.cache.shorten_ttls(step)
         self.lender.dismiss_all(step)
-
 
     def next_tick_ms(self) -> float:
         """Return the latest time for the next `tick`, or infinity if no timer is running."""

@@ -16,8 +16,7 @@ from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.errors import CacheUnavailable, NotRunning, ValueTooLarge
 from mesi_cache.node import NodeDriver
-from mesi_cache.operations import ClearProgress
-from mesi_cache.operations import CacheOperations, ReadResponse, WriteResponse
+from mesi_cache.operations import CacheOperations, ClearProgress, ReadResponse, WriteResponse
 from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run
 
@@ -81,7 +80,6 @@ class MemberOperations(CacheOperations):
 
     async def _touch(self, key: str, ttl_ms: int) -> WriteResponse:
         return await self._with_node(lambda node: compound.touch(node, key, ttl_ms))
-
 
     async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
         """Run one step of `clear`, and retry it while it fails without any effect."""

@@ -292,7 +292,9 @@ class StepExecutor(StorageListener):
         for key, record in records:
             if isinstance(record, StoreUnavailableError):
                 self._metrics.store_failures += 1
-                self._machine.directory.load_failed(step, key, f"The store is unavailable: {record}")
+                self._machine.directory.load_failed(
+                    step, key, f"The store is unavailable: {record}"
+                )
             else:
                 self._machine.loaded(step, key, record)
 

@@ -135,7 +135,6 @@ class MembershipChanges:
 
     # --- Peers and identity ---
 
-
     def _connect_members(self, members: Members, extra_names: Iterable[str] = ()) -> None:
         peers, state = self._peers, self._memory.members_file.state
         others = sorted({*members.names, *members.participants, *extra_names} - {self._me})
@@ -290,7 +289,6 @@ class MembershipChanges:
             self._log_change(old_members, members)
             if not members.previous:
                 self._tasks.spawn(self._clean_up(members))
-
 
     def on_member_list(self, hello: PeerHello, members: Members) -> None:
         """Note the sender's cluster while joining, and detect conflicting member lists."""

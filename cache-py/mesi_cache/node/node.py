@@ -10,20 +10,13 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Literal, get_args
+from typing import get_args
 from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache import metrics
-from mesi_cache.api.cluster_responses import (
-    CopiesResponse,
-    DirectoryResponse,
-    MembershipResult,
-    MembersResponse,
-)
-from mesi_cache.api.service import BulkDeletion, KeyPage
+from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
@@ -239,10 +232,6 @@ class NodeDriver(ClientCalls):
             return Unavailable(True, reason)
         return await self._key_listing.page(prefix, cursor)
 
-
-
-
-
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         return self._diagnostics.metrics_json(self.peers) | {
@@ -260,8 +249,6 @@ class NodeDriver(ClientCalls):
     def is_joining_outdated_cluster(self) -> bool:
         """Whether `--join` leads to a node whose release is too old for a link."""
         return self.membership.is_joining_outdated_cluster
-
-
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""

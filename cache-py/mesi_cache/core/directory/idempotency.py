@@ -76,7 +76,6 @@ class IdempotencyTable:
     def __contains__(self, name: str) -> bool:
         return name in self._entries
 
-
     def outcome(self, key: IdempotencyKey, now_ms: float, cluster_ms: float) -> Outcome | None:
         """Look up an idempotency key, after discarding expired entries.
 

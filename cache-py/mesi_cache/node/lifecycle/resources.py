@@ -13,7 +13,7 @@ import msgspec
 from mesi_cache.config import Config
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
 from mesi_cache.node.lifecycle.proof import Holders, Wait, has_proof
-from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory, LockedDirectory
+from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory
 from mesi_cache.storage.directory.members_file import fingerprint, membership_file, own_name
 from mesi_cache.storage.directory.ownership import give_files_to_owner, has_node_files
 from mesi_cache.storage.integrity.damage import (

@@ -820,7 +820,6 @@ class SqliteFile:
         self.size_changes += self._changed_sizes
         self.next_sweep_ms = self._query_next_sweep_ms()
 
-
     def _query_next_sweep_ms(self) -> int:
         """Return the cluster time from which a save will have an expired value to remove."""
         conditions = {"main_memory": "1"}

@@ -108,8 +108,6 @@ class LockedDirectory:
         self._directory.close()
 
 
-
-
 def _lock(path: Path, identity: Identity) -> data_dir.DataDir[Identity]:
     def check_owner(stored: Identity) -> str | None:
         if (stored.service, stored.id) == (identity.service, identity.id):

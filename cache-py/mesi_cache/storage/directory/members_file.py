@@ -72,7 +72,6 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MembersFile:
     """Access to `members.json`. `save` blocks on disk I/O."""
 
-
     def __init__(
         self,
         config: Config,

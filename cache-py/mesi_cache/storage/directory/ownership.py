@@ -42,8 +42,6 @@ def create_directory(path: Path) -> None:
             files.sync_directory(path.parent)
 
 
-
-
 def give_files_to_owner(directory: Path, name: str | None = None) -> None:
     """Transfer the node's files from root to the owner of `directory`, if this process is root.
 
@@ -82,8 +80,6 @@ def remove_unfinished_files(directory: Path) -> None:
     for path in directory.glob("*.new"):
         if _is_node_file(path.name):
             path.unlink(missing_ok=True)
-
-
 
 
 def _is_node_file(name: str) -> bool:

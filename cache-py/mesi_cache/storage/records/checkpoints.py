@@ -170,7 +170,6 @@ class Checkpointer:
         if (self._unsaved.count or self._unsaved.last_uses) and self._listener().may_save():
             await self.checkpoint()
 
-
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
         """Prevent saves during the block, and keep the log segments as they are."""

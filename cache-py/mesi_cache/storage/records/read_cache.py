@@ -22,7 +22,6 @@ class ReadCache:
         self._records: OrderedDict[str, Record] = OrderedDict()
         self.size_bytes = 0
 
-
     def clear(self) -> None:
         """Discard all records, because the store has changed in bulk."""
         self._records, self.size_bytes = OrderedDict(), 0
