@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from msgspec.structs import replace
+
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.disk_health import (
@@ -117,8 +119,9 @@ class DiskMonitor:
         )
         peers = [item.disk for item in heartbeats if item.disk and not item.is_leaving]
         majority = len(machine.membership.members.names) // 2 + 1
-        self._policy.update(at_ms, self._status, peers if has_backups else (), majority)
-        self._update_eviction(peers, majority)
+        own = self._status_without_margin()
+        self._policy.update(at_ms, own, peers if has_backups else (), majority)
+        self._update_eviction(own, peers, majority)
         self._log_changes(previous_fault)
         withdrawal = Withdrawal.NONE
         if has_backups and (self._memory.damage or self._policy.fault):
@@ -129,7 +132,20 @@ class DiskMonitor:
         if self._policy.fault is DiskFault.FULL:
             self._failover.discard_keys_if_replaced()
 
-    def _update_eviction(self, peers: list[DiskStatus], majority: int) -> None:
+    def _status_without_margin(self) -> DiskStatus:
+        """Return this disk's status, with the space of `RESTART_MARGIN` counted as unavailable.
+
+        A node with `--store_bytes` thereby hands over or evicts while that space still takes
+        writes. It also takes its keys back only if they leave that space free.
+        """
+        status, usage = self._status, self._memory.unsaved.usage
+        if usage is None:
+            return status
+        room_mb = (usage.restart_disk_limit_bytes - usage.total_bytes) / (1 << 20)
+        spare_mb = int(min(status.spare_mb, max(0, room_mb)))
+        return replace(status, is_full=status.is_full or room_mb < 0, spare_mb=spare_mb)
+
+    def _update_eviction(self, own: DiskStatus, peers: list[DiskStatus], majority: int) -> None:
         replication, usage = self._machine.replication, self._memory.unsaved.usage
         if usage is None:
             return
@@ -141,9 +157,7 @@ class DiskMonitor:
         else:
             has_only_copies = bool(view.failed) and self._machine.settings.me in view.homes
             is_replaceable = view.has_backups and len(peers) >= majority and not has_only_copies
-            self._policy.update_eviction(
-                now_ms(), self._status, peers, is_replaceable=is_replaceable
-            )
+            self._policy.update_eviction(now_ms(), own, peers, is_replaceable=is_replaceable)
         usage.evicts_for_disk = self._policy.may_evict
 
     def _measure(self, *, needs_probe: bool, are_all_peers_slow: bool) -> DiskStatus:
@@ -175,10 +189,12 @@ class DiskMonitor:
         """The message that explains this member's withdrawal, or "" if its disk is in use."""
         if self._policy.fault is None:
             return ""
-        state = "full" if self._policy.fault is DiskFault.FULL else "slow or hung"
+        is_full = self._policy.fault is DiskFault.FULL
+        state = "full" if is_full else "slow or hung"
+        end = "they fit. Enlarge the disk, or delete values" if is_full else "it has recovered"
         return (
             f"The disk of {self._memory.directory} is {state}: the other members store this "
-            "node's keys until it has recovered"
+            f"node's keys until {end}"
         )
 
     def warnings(self) -> list[str]:

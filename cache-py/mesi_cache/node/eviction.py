@@ -34,10 +34,11 @@ Expired values are removed about a minute after they expire, with or without a l
 file shrinks once a fifth of its pages are empty. It keeps its size when a member returns and takes
 its keys back, because those keys are spread over all pages. The next failover reuses that space.
 
-A node whose disk fills up hands over its keys if the other members have room for them. If they do
-not, a node with `--store_bytes` evicts values until a third of its usable space or 256 MiB is free,
-whichever is less. It then logs `evicted … for lack of disk space` and has a warning in `/readyz`. A
-node without that flag rejects writes instead.
+A node whose disk fills up hands over its keys if the other members have room for them. With
+`--store_bytes`, it does so once less than an eighth of its usable space is free, but no earlier
+than at 256 MiB. If the others have no room, a node with that flag evicts values until a third of
+its usable space or 256 MiB is free, whichever is less. It then logs `evicted … for lack of disk
+space` and has a warning in `/readyz`. A node without that flag rejects writes instead.
 """
 
 from __future__ import annotations

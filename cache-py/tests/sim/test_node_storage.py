@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from cache_support.disk_faults import readiness
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.records import usage
 from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.storage.store import EXPIRY_GRACE_MS
 from testkit.sim import seeds
@@ -231,6 +233,43 @@ def test_gradually_filling_disk_hands_over_and_evicts_nothing(tmp_path: Path) ->
             await asyncio.sleep(3)
         assert "other members store" in await readiness(cluster, small)
         assert await present_keys(cluster, large, keys) == keys
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("is_peer_down", [False, True])
+def test_filling_disk_rejects_no_write(tmp_path: Path, is_peer_down: bool) -> None:
+    async def script(cluster: Servers) -> None:
+        keys = await start_with_values(cluster, [20, 1_000, 1_000], 100)
+        small, large, peer = cluster.members
+        if is_peer_down:
+            await cluster.stop(peer)
+        for number in range(200):
+            keys.append(f"new{number}")
+            write = {"key": keys[-1], "value": VALUE * 100}
+            status, body = await cluster.request(large, "/write", write)
+            assert status == 200, body
+            await asyncio.sleep(0.05)
+        if is_peer_down:
+            assert "values are evicted" in await readiness(cluster, small)
+        else:
+            assert "Enlarge the disk" in await readiness(cluster, small)
+            assert await present_keys(cluster, large, keys) == keys
+
+    simulate(tmp_path, script)
+
+
+def test_keys_do_not_return_to_a_disk_whose_margin_they_would_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(usage, "RESTART_MARGIN", 0.8)  # A large margin without a large disk.
+    caplog.set_level(logging.INFO)
+
+    async def script(cluster: Servers) -> None:
+        await start_with_values(cluster, [30, 1_000, 1_000], 120)
+        await asyncio.sleep(20)
+        assert "other members store" in await readiness(cluster, cluster.members[0])
+        assert "taking back" not in caplog.text
 
     simulate(tmp_path, script)
 

@@ -5,7 +5,8 @@ as they do at a shutdown. It keeps serving its own clients, as a cache that stor
 withdraws only if its peers report better disks, because a handover would otherwise not help.
 
 An eviction deletes a value from the whole cluster. A member with a nearly full disk therefore
-evicts only if its peers cannot take over its keys.
+evicts only if its peers cannot take over its keys. A member that can evict passes its own disk to
+these rules as full while a margin is still free, so that it acts before it has to reject writes.
 """
 
 from collections.abc import Sequence
@@ -24,7 +25,7 @@ MIN_RETURN_DELAY_MS = 5_000
 MAX_RETURN_DELAY_MS = 320_000
 FORGET_AFTER_MS = 600_000  # A withdrawal this long after the last return starts at the minimum.
 RESTART_GRACE_MS = 300_000  # How long eviction waits for a missing member to return.
-FULL_GRACE_MS = 2_000  # How long it waits if this member's disk is already rejecting writes.
+FULL_GRACE_MS = 2_000  # How long it waits if this member's disk is full.
 
 
 class DiskFault(Enum):

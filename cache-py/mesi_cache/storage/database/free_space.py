@@ -24,7 +24,9 @@ MIN_FREE_BYTES = 2 << 20  # For deletes, for the writes in progress, and for the
 LOW_SPACE_BYTES = 64 << 20  # With less free space, the WAL is emptied after every checkpoint.
 # The *margin* is the share of the space that eviction keeps free for bursts of writes.
 MARGIN = 1 / 3
-RESTART_MARGIN = 1 / 8  # While this node also stores the keys of a member that may be restarting.
+# The margin while this node also stores the keys of a member that may be restarting. It is also the
+# point at which a node with `--store_bytes` hands over its keys.
+RESTART_MARGIN = 1 / 8
 MIN_MARGIN_BYTES = 2 << 20
 MAX_MARGIN_BYTES = 256 << 20
 ROW_WAL_BYTES = 16 << 10  # A row can change a page in its table, its checksums and two indexes.

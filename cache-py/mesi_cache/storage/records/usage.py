@@ -37,7 +37,8 @@ class StoreUsage:
     Attributes:
         disk_limit_bytes: The total at which the disk is nearly full. Each measurement of the disk
             corrects this estimate, and it is infinite before the first.
-        restart_disk_limit_bytes: The higher total that is allowed while a member restarts.
+        restart_disk_limit_bytes: The higher total that is allowed while a member restarts. Above
+            it, the node hands over its keys if it can.
         evicts_for_disk: Whether the disk limits apply. It is a copy of `DiskPolicy.may_evict`.
         is_sorted: False if a key may be out of order because it was restored or copied.
     """
