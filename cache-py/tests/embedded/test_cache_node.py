@@ -317,3 +317,17 @@ async def test_writes_resume_after_a_takeover_on_a_congested_link(
         congested_links += first._member.require_node().peers.links.outgoing.values()
         await third.stop()
         await second.set_many({f"key{number}": number for number in range(20)})
+
+
+async def test_read_on_a_busy_single_node_sees_a_write_that_started_earlier(tmp_path: Path) -> None:
+    async with nodes(1, tmp_path) as (cache,):
+
+        async def read_after(write: Any, read: Any) -> Any:
+            other_writes = [cache.set(f"other{number}", 1) for number in range(3)]
+            return (await asyncio.gather(*other_writes, write, read))[-1]
+
+        await cache.set("a", 0)
+        assert await cache.get("a") == 0
+        assert await read_after(cache.set("a", 1), cache.get("a")) == 1
+        assert await read_after(cache.incr("a"), cache.get_many(["a"])) == {"a": 2}
+        assert await read_after(cache.delete("a"), cache.get("a")) is None
