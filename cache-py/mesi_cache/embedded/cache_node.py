@@ -93,8 +93,9 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
 
     If the data directory is deleted, the node restarts within a few seconds. If only some files are
     deleted, it may refuse to restart. Calls then raise `CacheUnavailable`, whose message names the
-    remedy. The node maps SQLite's `-shm` file, so a full copy-on-write volume, such as btrfs, can
-    kill the program with SIGBUS.
+    remedy. If the directory is moved, the node stops serving: put it back, and restart the program.
+    The node maps SQLite's `-shm` file, so a full copy-on-write volume, such as btrfs, can kill the
+    program with SIGBUS.
 
     Example:
         async with CacheNode(addr="127.0.0.1:9000", peers=["http://127.0.0.1:9001"]) as cache:

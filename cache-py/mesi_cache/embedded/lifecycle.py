@@ -6,7 +6,8 @@ member keeps trying in the background, and calls wait until it has one. A runnin
 serve vacant slots through *stand-ins*.
 
 A member halts if its files are deleted. No supervisor notices that, because the process keeps
-running, so the member starts again by itself. It stays halted after any other fatal error.
+running, so the member starts again by itself. It stays halted after any other fatal error. That
+includes a directory that was moved or unmounted, because a new one would take its place.
 """
 
 from __future__ import annotations
@@ -273,6 +274,9 @@ class EmbeddedMember:
     async def _restart_if_files_are_lost(self, member: Member) -> None:
         if not await _has_lost_files(member.resources):
             return
+        if await asyncio.to_thread(member.resources.data_dir.has_moved):
+            self._tasks.spawn(self._check_files_later(member))  # A deletion may follow the move.
+            return
         log.warning("restarting the cache node, because its files were deleted")
         try:
             await self._close("it is restarting, because its files were deleted")
@@ -280,6 +284,10 @@ class EmbeddedMember:
             log.exception("the halted cache node did not stop cleanly")
         self.halted = False
         self._tasks.spawn(self._claim_in_background(self._create_check(), RESTART_DELAY_S))
+
+    async def _check_files_later(self, member: Member) -> None:
+        await asyncio.sleep(START_RETRY_S)
+        self._recovery = asyncio.create_task(self._restart_if_files_are_lost(member))
 
     # --- Shutdown ---
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cache_support.embedded_nodes import free_ports, nodes
-from mesi_cache import CacheUnavailable, blocking
+from mesi_cache import CacheNode, CacheUnavailable, blocking
 from testkit.cluster import until
 
 pytestmark = [
@@ -58,6 +58,34 @@ async def test_stop_ends_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixt
         await cache.stop()
         assert asyncio.all_tasks() == {asyncio.current_task()}
         await cache.start()
+        await cache.set("a", 1)
+
+
+async def move_directory(cache: CacheNode, directory: Path) -> Path:
+    """Move a node's directory, and wait until the node has decided whether to restart."""
+    moved = await asyncio.to_thread(directory.rename, directory.with_name("moved"))
+    await until(lambda: cache._member._recovery is not None, "the node has halted")
+    with pytest.raises(CacheUnavailable, match="restart this process"):
+        await cache.get("absent")
+    return moved
+
+
+async def test_moved_directory_can_be_put_back(tmp_path: Path) -> None:
+    async with nodes(1, tmp_path) as (cache,):
+        await cache.set("a", 1)
+        moved = await move_directory(cache, tmp_path / "0")
+        await cache.stop()
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+        assert not (tmp_path / "0").exists()
+        moved.rename(tmp_path / "0")
+        await cache.start()
+        assert await cache.get("a") == 1
+
+
+async def test_node_restarts_once_its_moved_directory_is_deleted(tmp_path: Path) -> None:
+    async with nodes(1, tmp_path) as (cache,):
+        shutil.rmtree(await move_directory(cache, tmp_path / "0"))
+        await until((tmp_path / "0" / "memory.db").exists, "the node has restarted")
         await cache.set("a", 1)
 
 

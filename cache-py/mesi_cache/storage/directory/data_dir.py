@@ -81,6 +81,10 @@ class LockedDirectory:
         """Return whether the directory was emptied, deleted, renamed or unmounted."""
         return self._directory.is_lock_lost()
 
+    def has_moved(self) -> bool:
+        """Return whether the directory was renamed or unmounted, as opposed to deleted."""
+        return self._directory.has_moved()
+
     def restore_lock(self) -> None:
         """Create and lock the directory again if its lock file is gone, before `claim`.
 
