@@ -13,7 +13,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from mesi_cache import _compat  # noqa: F401 - registers the earlier module names
+from mesi_cache import _compat  # This also registers the earlier module names.
 
 if TYPE_CHECKING:
     from mesi_cache.client import CacheClient
@@ -78,9 +78,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Import public names lazily, so that importing the core does not load other layers."""
+    """Import names and submodules lazily, so that importing the core loads no other layer."""
     if name not in _MODULE_BY_NAME:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _compat.import_submodule(__name__, name)
     return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
 
 

@@ -1,5 +1,8 @@
 """Earlier spellings of public names, kept so that existing programs continue to work."""
 
+from importlib import import_module
+from types import ModuleType
+
 from mesi_cache.vendor.nodekit.compat import alias_modules
 
 MOVED_MODULES = {
@@ -19,3 +22,18 @@ MOVED_MODULES = {
 }
 
 alias_modules("mesi_cache", MOVED_MODULES)
+
+
+def import_submodule(package: str, name: str) -> ModuleType:
+    """Import a submodule that a program uses as an attribute of `package` without importing it.
+
+    Raises:
+        AttributeError: The submodule is private, does not exist, or lacks an optional dependency.
+    """
+    message = f"module {package!r} has no attribute {name!r}"
+    if name.startswith("_"):  # Importing `__main__` would run the command.
+        raise AttributeError(message)
+    try:
+        return import_module(f"{package}.{name}")
+    except ModuleNotFoundError as error:
+        raise AttributeError(message) from error

@@ -18,6 +18,7 @@ workers. They are closed when the interpreter exits.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from mesi_cache._compat import import_submodule
 from mesi_cache.blocking.client import CacheClient
 from mesi_cache.blocking.memoized import Memoized
 from mesi_cache.errors import (
@@ -63,10 +64,10 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import `CacheNode` on first use, so that a client does not load the server."""
+        """Import `CacheNode` and submodules on first use, so that a client loads no server code."""
         if name == "CacheNode":
             return import_module(f"{__name__}.node").CacheNode
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_submodule(__name__, name)
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})
