@@ -10,20 +10,13 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Literal, get_args
+from typing import get_args
 from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache import metrics
-from mesi_cache.api.cluster_responses import (
-    CopiesResponse,
-    DirectoryResponse,
-    MembershipResult,
-    MembersResponse,
-)
-from mesi_cache.api.service import BulkDeletion, KeyPage
+from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
@@ -184,7 +177,6 @@ class NodeDriver(ClientCalls):
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
         self._key_listing = KeyListing(machine, memory, peers, queries)
-        self._bulk_deleter = BulkDeleter(machine, memory, executor, queries)
         self._cluster_view = ClusterView(
             config.node_id,
             machine,
@@ -197,6 +189,13 @@ class NodeDriver(ClientCalls):
         self._failover = Failover(machine, memory, executor, peers)
         self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)
         self.guard = DirectoryGuard(resources, machine, memory, executor, peers, conflicts)
+        # The methods of `Service` that a component implements by itself.
+        self.delete_uncached = BulkDeleter(machine, memory, executor, queries).delete_uncached
+        self.lines = self._diagnostics.lines
+        self.directory = self._diagnostics.directory
+        self.copies = self._cluster_view.copies
+        self.members = self.membership.describe
+        self.change_members = self.membership.request_change
 
     def start(self) -> None:
         """Start the background tasks and connect to the other members."""
@@ -233,22 +232,6 @@ class NodeDriver(ClientCalls):
             return Unavailable(True, reason)
         return await self._key_listing.page(prefix, cursor)
 
-    async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
-        """Delete in bulk those keys of a page that need no invalidation."""
-        return await self._bulk_deleter.delete_uncached(page)
-
-    async def lines(self, limit: int, after: int) -> bytes:
-        """Return the body of `GET /lines`."""
-        return await self._diagnostics.lines(limit, after)
-
-    async def directory(self, key: str) -> DirectoryResponse | Unavailable:
-        """Return the body of `GET /directory`."""
-        return await self._diagnostics.directory(key)
-
-    async def copies(self, search: str, after: str) -> CopiesResponse:
-        """Return the body of `GET /copies`."""
-        return await self._cluster_view.copies(search, after)
-
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         return self._diagnostics.metrics_json(self.peers) | {
@@ -260,22 +243,12 @@ class NodeDriver(ClientCalls):
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        return metrics.as_prometheus(self.metrics_json()) + self._metrics.histograms()
+        return self._metrics.as_prometheus(self.metrics_json())
 
     @property
     def is_joining_outdated_cluster(self) -> bool:
         """Whether `--join` leads to a node whose release is too old for a link."""
         return self.membership.is_joining_outdated_cluster
-
-    def members(self) -> MembersResponse:
-        """Return the body of `GET /members`."""
-        return self.membership.describe()
-
-    async def change_members(
-        self, kind: Literal["join", "leave"], url: str, *, lost: bool
-    ) -> MembershipResult:
-        """Handle a join or leave request, and return an HTTP status and body."""
-        return await self.membership.request_change(kind, url, lost=lost)
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
@@ -467,7 +440,8 @@ class NodeDriver(ClientCalls):
             await self._failover.hand_over()
         self._executor.is_stopping = True
         await self._executor.wait_for_calls(DRAIN_TIMEOUT_S)
-        self._executor.run(self.machine.leave, MAX_EVICTIONS_AT_STOP)
+        # The homes of evicted lines need not wait for this node's leases.
+        self._executor.run(self.machine.cache.evict_lines, MAX_EVICTIONS_AT_STOP)
         await self._stop_activity()
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()
