@@ -110,7 +110,7 @@ async def test_each_write_is_applied_at_most_once(
             async with CacheClient([proxy.address for proxy in proxies], timeout=60) as cache:
                 application = Application(cache, callers)
                 for index in range(ROUNDS):
-                    await warm_up(application, shared_writes)
+                    await warm_up(application, shared_writes, has_backups=copies == 2)
                     await break_connections(application, proxies, shared_writes, index % 2)
 
     check(application.history, Register()).require()
@@ -121,13 +121,14 @@ async def test_each_write_is_applied_at_most_once(
         assert statuses["unknown"] > 0
 
 
-async def warm_up(application, shared_writes):
+async def warm_up(application, shared_writes, *, has_backups):
     """Write until the client has a multiplexed connection again."""
 
     async def shares_connection():
         shared_writes.clear()
         await application.write(application.new_keys())
-        return len(shared_writes) > 1
+        # The writes use another connection once the client has learned that it can cancel them.
+        return sum(write.request.is_cancelable == has_backups for write in shared_writes) > 1
 
     await until(shares_connection, "the writes share a connection")
 

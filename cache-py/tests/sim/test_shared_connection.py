@@ -26,6 +26,7 @@ def run_with_shared_connection(tmp_path, program):
             ) as send:
                 for _ in range(5):
                     await asyncio.sleep(0.5)
+                    await asyncio.gather(*map(cache.get, keys[1:]))
                     await asyncio.gather(*(cache.set(key, 0) for key in keys[1:]))
                 await program(cache, keys, send)
 
@@ -62,5 +63,25 @@ def test_writes_avoid_the_connection_while_large_values_are_in_use(tmp_path, is_
         assert await count_shared_writes() < len(keys) / 2  # Some share while connections open.
         await asyncio.sleep(1.1)
         assert await count_shared_writes() == len(keys[1:])
+
+    run_with_shared_connection(tmp_path, program)
+
+
+def test_write_does_not_wait_behind_the_responses_to_reads(tmp_path):
+    async def program(cache, keys, send):
+        await cache.get(keys[1])
+        connection, delayed = send.call_args.args[0], []
+        with mock.patch.object(
+            connection, "data_received", lambda data: delayed.append(bytes(data))
+        ):
+            reads = asyncio.gather(*(cache.get(keys[0]) for _ in range(10)))
+            await asyncio.sleep(0)
+            send.reset_mock()
+            assert await cache.incr(keys[1]) == 1
+            assert send.call_args_list[0].args[0] is not connection
+            assert not reads.done()
+        for data in delayed:
+            connection.data_received(data)
+        assert await reads == [LARGE_VALUE] * 10
 
     run_with_shared_connection(tmp_path, program)
