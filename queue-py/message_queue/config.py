@@ -57,7 +57,7 @@ class Config(NodeConfig):
     )
     join: tuple[Address, ...] = join_setting(
         "If the two lists differ, every node joins. A new node that is listed also joins if it "
-        "finds a running cluster that had another number of initial nodes."
+        "finds a running cluster to whose initial nodes it cannot belong."
     )
     found_with_majority: bool = setting(
         yes_or_no,

@@ -65,6 +65,22 @@ def test_equal_lists_add_a_listed_node_to_a_running_cluster(tmp_path: Path, size
     simulate(1, tmp_path, script, size=size)
 
 
+def test_equal_lists_add_a_node_in_place_of_a_removed_one(tmp_path: Path) -> None:
+    async def script(cluster: ServerCluster) -> None:
+        member, _, old, new = cluster.servers[:4]
+        await cluster.call("POST", "/admin/leave", {"addr": old.addr}, member)
+        while (await cluster.call("GET", "/ring", via=member))["change"]:
+            await asyncio.sleep(0.1)
+        old.kill()
+        new.peers = join_addresses(cluster, 0, 1, 3)
+        new.joins, new.has_both_flags = False, True
+        new.start()
+        await cluster.call("GET", "/readyz", via=new)
+        assert list(dict(new.node.replicator.ring.members)) == [0, 1, 3]
+
+    simulate(1, tmp_path, script, size=3)
+
+
 def test_equal_lists_bootstrap_one_cluster(tmp_path: Path) -> None:
     async def script(cluster: ServerCluster) -> None:
         founders = cluster.servers[:3]

@@ -41,7 +41,7 @@ log = logging.getLogger("message_queue.node.startup")
 SURVEY_S: Final = 0.25
 """How long a node waits for its peers' reports before it writes to an intact directory."""
 JOIN_SURVEY_S: Final = 2.0
-"""How long a new node waits for them before it decides between `--peers` and an equal `--join`."""
+"""How long a new node waits for those reports if `--peers` and `--join` are equal."""
 
 
 class ClosedDirectory(NodeDirectory):
@@ -98,13 +98,16 @@ class ClosedDirectory(NodeDirectory):
         """Return the configuration to start with, after `wait_until_usable`.
 
         If equal `--peers` and `--join` list a new node, it is either an initial node or an addition
-        to a cluster. It joins if a running cluster had another number of initial nodes, because
-        that cluster would reject it as one of them. A joining node never bootstraps a cluster.
+        to a cluster. It joins if a running cluster would reject it as an initial node: the list's
+        length is not the cluster's original size, or the node at its place in the list has left.
+        A joining node never bootstraps a cluster.
         """
         config, lifecycle = self._config, self.lifecycle
         is_addition = any(
-            report.cluster_id and peer.ring and peer.ring.founders != len(config.peers)
+            peer.ring.founders != len(config.peers)
+            or config.position not in dict(peer.ring.members)
             for report, peer in read_holdings(lifecycle.running_peers())
+            if report.cluster_id and peer.ring
         )
         if self._may_join and lifecycle.condition is Condition.EMPTY and is_addition:
             return dataclasses.replace(config, peers=(), join=config.peers, position=-1)
