@@ -28,8 +28,11 @@ _STOP_SIGNALS: Final = frozenset(
     if number.name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK", "SIGUSR1", "SIGUSR2")
 )
 """SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
-MAX_UNCOUNTED_DELIVERIES: Final = 5
-"""After a message has had this many deliveries that did not count, a thread's exit counts."""
+MAX_UNCOUNTED_DELIVERIES: Final = 15
+"""After a message has had this many deliveries that did not count, a thread's exit counts.
+
+Each shutdown also releases the prefetched messages, so the limit exceeds the default `prefetch`.
+"""
 
 
 class SignalRecorder:

@@ -51,7 +51,7 @@ class Message(AsyncOnly):
     wrapper, and a handler that C code has put on top, as `faulthandler.register` does, is replaced.
 
     In other threads, the client cannot detect a signal, so `sys.exit` is treated like a
-    cancellation. It counts once the message has had five deliveries that did not count, so a job
+    cancellation. It counts once the message has had 15 deliveries that did not count, so a job
     that always exits still becomes a dead letter.
 
     An OpenTelemetry span that starts inside the block is a child of the producer's span. If the

@@ -242,11 +242,11 @@ def work():
 
 attempts = []
 client.produce(queue, 0)
-for _ in range(10):
+for _ in range(20):
     thread = threading.Thread(target=work)
     thread.start()
     thread.join()
-assert attempts == [1] * 6 + [2, 3, 4, 5], attempts
+assert attempts == [1] * 16 + [2, 3, 4, 5], attempts
 for letter in client.consume(queue + ".dead"):
     letter.ack()
     break
