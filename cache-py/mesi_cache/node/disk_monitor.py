@@ -119,7 +119,7 @@ class DiskMonitor:
         )
         peers = [item.disk for item in heartbeats if item.disk and not item.is_leaving]
         majority = len(machine.membership.members.names) // 2 + 1
-        own = self._status_without_margin()
+        own = self._status_for_policy()
         self._policy.update(at_ms, own, peers if has_backups else (), majority)
         self._update_eviction(own, peers, majority)
         self._log_changes(previous_fault)
@@ -132,11 +132,11 @@ class DiskMonitor:
         if self._policy.fault is DiskFault.FULL:
             self._failover.discard_keys_if_replaced()
 
-    def _status_without_margin(self) -> DiskStatus:
+    def _status_for_policy(self) -> DiskStatus:
         """Return this disk's status, with the space of `RESTART_MARGIN` counted as unavailable.
 
-        A node with `--store_bytes` thereby hands over or evicts while that space still takes
-        writes. It also takes its keys back only if they leave that space free.
+        A node with `--store_bytes` thereby hands over or evicts before the disk rejects writes.
+        It takes its keys back only if that space then remains free.
         """
         status, usage = self._status, self._memory.unsaved.usage
         if usage is None:
@@ -191,7 +191,11 @@ class DiskMonitor:
             return ""
         is_full = self._policy.fault is DiskFault.FULL
         state = "full" if is_full else "slow or hung"
-        end = "they fit. Enlarge the disk, or delete values" if is_full else "it has recovered"
+        end = (
+            "this disk has room for them. Enlarge the disk, or delete values"
+            if is_full
+            else "it has recovered"
+        )
         return (
             f"The disk of {self._memory.directory} is {state}: the other members store this "
             f"node's keys until {end}"

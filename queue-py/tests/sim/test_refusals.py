@@ -69,8 +69,7 @@ def test_equal_lists_add_a_node_in_place_of_a_removed_one(tmp_path: Path) -> Non
     async def script(cluster: ServerCluster) -> None:
         member, _, old, new = cluster.servers[:4]
         await cluster.call("POST", "/admin/leave", {"addr": old.addr}, member)
-        while (await cluster.call("GET", "/ring", via=member))["change"]:
-            await asyncio.sleep(0.1)
+        await cluster.until(lambda: member.node.replicator.ring.version == 3)
         old.kill()
         new.peers = join_addresses(cluster, 0, 1, 3)
         new.joins, new.has_both_flags = False, True

@@ -164,7 +164,7 @@ class ClientToken(BearerToken):
     login: FileLogin | None = None
 
     def get(self) -> str | None:
-        """Return the token for the next attempt. Outside `call`, that is the token from `set`."""
+        """Return the token that `call` has selected, or else the one that was passed to `set`."""
         pinned = _pinned_token.get()
         return pinned[1] if pinned is not None and pinned[0] is self else super().get()
 

@@ -5,8 +5,8 @@ as they do at a shutdown. It keeps serving its own clients, as a cache that stor
 withdraws only if its peers report better disks, because a handover would otherwise not help.
 
 An eviction deletes a value from the whole cluster. A member with a nearly full disk therefore
-evicts only if its peers cannot take over its keys. A member that can evict passes its own disk to
-these rules as full while a margin is still free, so that it acts before it has to reject writes.
+evicts only if its peers cannot take over its keys. If a member can evict, these rules treat its
+disk as full once only a margin is free. The member then acts before it has to reject writes.
 """
 
 from collections.abc import Sequence

@@ -226,10 +226,12 @@ class SqliteFile:
                 self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
 
     def _recount(self) -> None:
-        self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
-        self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
-        self.pending_count = self._count(sql.COUNT_PENDING)  # Not yet accepted by the origin.
-        self.next_retry_ms = self._count(sql.NEXT_RETRY_MS)
+        self._tombstone_count = self._select_integer(sql.COUNT_TOMBSTONES)
+        self._origin_version_count = self._select_integer(sql.COUNT_ORIGIN_VERSIONS)
+        self.pending_count = self._select_integer(
+            sql.COUNT_PENDING
+        )  # Not yet accepted by the origin.
+        self.next_retry_ms = self._select_integer(sql.NEXT_RETRY_MS)
 
     def _connect(self) -> sqlite3.Connection:
         uri = f"{self.path.absolute().as_uri()}?vfs=unix-excl" if self.is_exclusive else None
@@ -492,14 +494,14 @@ class SqliteFile:
             self._save_origin_versions(origin_versions)
             self._save_pending(pending)
             if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
-                self.pending_count = self._count(sql.COUNT_PENDING)
-                self.next_retry_ms = self._count(sql.NEXT_RETRY_MS)
+                self.pending_count = self._select_integer(sql.COUNT_PENDING)
+                self.next_retry_ms = self._select_integer(sql.NEXT_RETRY_MS)
             for start in range(0, len(removed), _MAX_PARAMETERS):
                 chunk = removed[start : start + _MAX_PARAMETERS]
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # The running count is too high after overwrites, so recount before removing rows.
-                self._origin_version_count = self._count(sql.COUNT_ORIGIN_VERSIONS)
+                self._origin_version_count = self._select_integer(sql.COUNT_ORIGIN_VERSIONS)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # Remove the least recently written rows.
                 oldest_query = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
@@ -765,7 +767,7 @@ class SqliteFile:
         self._remove_rows("main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, limit))
         if self._tombstone_count > MAX_TOMBSTONES:
             # The running count is too high after overwrites, so recount before removing rows.
-            self._tombstone_count = self._count(sql.COUNT_TOMBSTONES)
+            self._tombstone_count = self._select_integer(sql.COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
             lowest_query = (
                 f"SELECT key FROM main_memory WHERE {condition} "  # noqa: S608 - constants
@@ -844,9 +846,9 @@ class SqliteFile:
         has_excess = not self._has_origin and self._tombstone_count > MAX_TOMBSTONES
         return has_excess or self.next_sweep_ms < self.cluster_ms()
 
-    def _count(self, query: str) -> int:
-        count: int = self._writer.execute(query).fetchone()[0]
-        return count
+    def _select_integer(self, query: str) -> int:
+        value: int = self._writer.execute(query).fetchone()[0]
+        return value
 
     def close(self) -> None:
         """Close both connections."""
