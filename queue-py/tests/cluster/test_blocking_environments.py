@@ -242,11 +242,13 @@ def work():
 
 attempts = []
 client.produce(queue, 0)
-for _ in range(20):
+while 5 not in attempts:
     thread = threading.Thread(target=work)
     thread.start()
     thread.join()
-assert attempts == [1] * 16 + [2, 3, 4, 5], attempts
+# A closing client may prefetch its own released message, which is an uncounted delivery too.
+assert 1 < attempts.count(1) <= 16, attempts
+assert attempts == [1] * attempts.count(1) + [2, 3, 4, 5], attempts
 for letter in client.consume(queue + ".dead"):
     letter.ack()
     break
