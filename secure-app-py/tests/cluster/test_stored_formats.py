@@ -98,7 +98,7 @@ def test_archived_audit_log_and_long_numbers_are_readable(tmp_path: Path) -> Non
     directory = tmp_path / "data" / "nodeA"
     keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
     with closing(Database(directory / "store.db", keyring)) as database:
-        actual = StoreView(database, None).current("numbers", 0)
+        actual = StoreView(database, None).read("numbers", None, 0)
         assert actual == (1, b"[12345678901234567.89,18446744073709551615,-0]")
 
 
