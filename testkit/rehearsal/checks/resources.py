@@ -3,13 +3,13 @@
 With `--preload`, a node's use of resources depends on its history. A queue node that was restored
 from a backup has 39 MiB on its disk, and one that copied the same messages from a peer has 64 MiB.
 A node that has taken over from a failed peer keeps that memory, whereas a restarted node starts
-with less. Two checks tell such differences from a leak:
+with less. Two checks distinguish such differences from a leak:
 
-* `Drift` compares a node with itself, across the steps that leave its service alone. The process,
-  its role and the layout of its data are then the same, so it finds what the traffic leaks.
-* `check` also finds what the procedures leak. It compares the end of the run with the *warm level*,
-  which the largest node needed after it had served and copied the preloaded data. A leak that
-  stays below that level escapes it.
+* `Drift` compares a node with itself, across the steps that do not affect its service. The
+  process, its role and the layout of its data are then the same, so the traffic causes any growth.
+* `check` also finds leaks in the procedures. It compares the end of the run with the *warm level*,
+  which the largest node needed after it had served and copied the preloaded data. It does not
+  detect a leak that stays below that level.
 """
 
 from __future__ import annotations
