@@ -19,6 +19,7 @@ from message_queue.cli import main
 from message_queue.client import (
     LeaseLost,
     Message,
+    MessageId,
     QueueClient,
     Refused,
     Unavailable,
@@ -124,18 +125,15 @@ async def test_concurrent_requests_share_frames(q: QueueClient) -> None:
     assert q.frames - frames_before <= 10
 
 
-async def test_combined_produces_have_their_own_results(
-    cluster: Cluster, q: QueueClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_combined_produces_have_their_own_results(cluster: Cluster, q: QueueClient) -> None:
     async with cluster.client(0) as admin:
-        await admin.request("PUT", "/queues/combined", body=b'{"max_length":4}')
+        reply = await admin.request("PUT", "/queues/combined", body=b'{"max_length":4}')
+    assert reply.status == 200
     first = await q.produce("combined", 0, idempotency_key="a")
     new, repeated = await asyncio.gather(
         q.produce("combined", 1), q.produce("combined", 0, idempotency_key="a")
     )
     assert (new.duplicate, repeated.duplicate, repeated) == (False, True, first)
-    # A retry that is in flight at the deadline would turn the 429 into an unknown outcome.
-    monkeypatch.setattr("message_queue.client._producing.FIRST_PAUSE_S", 600.0)
     q.timeout_s = 2
     outcomes = await asyncio.gather(
         q.produce("combined", 2),
@@ -144,7 +142,8 @@ async def test_combined_produces_have_their_own_results(
         q.produce("combined", "no room"),
         return_exceptions=True,
     )
-    assert [getattr(outcome, "status", 201) for outcome in outcomes] == [201, 400, 201, 429]
+    assert [type(outcome) for outcome in outcomes] == [MessageId, Refused, MessageId, Refused]
+    assert (outcomes[1].status, outcomes[3].status) == (400, 429)
     async with cluster.client(0) as client:
         reply = await client.get("/queues/combined/peek?max=9")
     assert isinstance(reply, Reply)

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from message_queue.client import QueueClient, Refused
+from message_queue.client import OutcomeUnknown, QueueClient, Refused
 from message_queue.client.link import Link
 from queue_support.sim.client_world import World, simulate
 
@@ -51,6 +51,44 @@ def test_call_retries_rarely_while_the_queue_accepts_nothing(tmp_path: Path) -> 
             with spy as send, pytest.raises(Refused, match="429"):
                 await call
         assert send.call_count <= 65
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+@pytest.mark.parametrize("delay_ms", [5, 20, 50])
+@pytest.mark.parametrize("bodies", [[1], [1, 2]])
+def test_retry_in_flight_at_the_deadline_has_a_definite_result(
+    tmp_path: Path, delay_ms: float, bodies: list[int]
+) -> None:
+    async def program(world: World) -> None:
+        await world.request("PUT", "/queues/full", {"max_length": 2})
+        await world.produce("full", 2)
+        async with world.client(timeout=2) as client:
+
+            async def produce(after_s: float) -> None:
+                await asyncio.sleep(after_s)
+                with pytest.raises(Refused, match="429"):
+                    await asyncio.wait_for(client.produce_many("full", bodies), 2.5)
+
+            world.net.delay_ms = (delay_ms, delay_ms)
+            await asyncio.gather(*(produce(0.5 * n) for n in range(20)))
+
+    simulate(1, tmp_path, lambda world: world.program().run(program(world)))
+
+
+@pytest.mark.parametrize(("frozen_at_s", "ends_at_s"), [(1, 2), (1.95, 2.45)])
+def test_only_a_late_retry_outlasts_the_deadline(
+    tmp_path: Path, frozen_at_s: float, ends_at_s: float
+) -> None:
+    async def program(world: World) -> None:
+        await fill(world)
+        async with world.client(timeout=2) as client:
+            started_s = world.loop.time()
+            world.loop.call_later(frozen_at_s, world.machines[0].process.pause)
+            with pytest.raises(OutcomeUnknown):
+                await client.produce("full", 1)
+            assert world.loop.time() - started_s == pytest.approx(ends_at_s, abs=0.11)
+            world.machines[0].process.resume()
 
     simulate(1, tmp_path, lambda world: world.program().run(program(world)))
 
