@@ -50,11 +50,12 @@ LAST_TRIES: Final = 40
 LAST_PAUSE_S: Final = 0.02
 LAST_TRY_S: Final = 0.1
 """A call that an earlier one has held up until its deadline is still sent within this time."""
-LAST_RESPONSE_S: Final = 0.5
-"""While the node responds, an attempt waits this long for its response, even beyond the deadline.
+MIN_RESPONSE_TIMEOUT_S: Final = 0.5
+"""The minimum timeout of an attempt while the owner is responsive. It may pass the deadline.
 
-A call for a full queue is retried until its last moment. Abandoning the attempt that is then in
-flight would turn a definite rejection into an unknown outcome.
+A call for a full queue is retried until its deadline. Abandoning the attempt that is then in
+flight would turn a definite rejection into an unknown outcome. A client whose own timeout is
+shorter uses that as the minimum.
 """
 
 
@@ -73,8 +74,8 @@ class _Line:
         """The failure of the last attempt, if any later call would have failed in the same way."""
         self.first_arrived: int | None = None
         """The first `arrived` count in a 429. It changes when the queue accepts any message."""
-        self.is_served = False
-        """Whether the last attempt has received a response other than 503."""
+        self.is_owner_responsive = False
+        """Whether the last attempt received a response other than 503, which means an outage."""
 
 
 class Producer:
@@ -194,10 +195,10 @@ class Producer:
         item: dict[str, Any],
         top_up: Callable[[], dict[str, Any] | None] | None = None,
     ) -> None:
-        """Send a batch, until it has a result or the time of its first call is up."""
+        """Send a batch, and retry until it has a result or its first call's deadline passes."""
         first = batch[0]
-        min_wait_s = LAST_RESPONSE_S if line.is_served else 0.0
-        line.is_served = False
+        min_timeout_s = MIN_RESPONSE_TIMEOUT_S if line.is_owner_responsive else 0.0
+        line.is_owner_responsive = False
         try:
             reply = await self._connection.request(
                 line.partition,
@@ -205,7 +206,7 @@ class Producer:
                 repeatable=first.repeatable,
                 timeout_s=first.timeout_s,
                 deadline=first.deadline if first.timeout_s else None,
-                min_wait_s=min(min_wait_s, first.timeout_s),
+                min_timeout_s=min(min_timeout_s, first.timeout_s),
                 waits_for_room=False,
                 is_stale=lambda: any(call.future.done() for call in batch),
                 top_up=top_up,
@@ -223,7 +224,7 @@ class Producer:
                 if call is first or not is_timeout or (is_unknown and not call.repeatable):
                     _finish(call, error)
             return
-        line.is_served = reply.status != 503
+        line.is_owner_responsive = reply.status != 503
         if reply.status < 400:
             line.obstacle, line.pause_s = None, max(line.pause_s / 2, FIRST_PAUSE_S)
             line.max_calls = min(2 * line.max_calls, MAX_MESSAGES)

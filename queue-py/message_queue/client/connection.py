@@ -189,7 +189,7 @@ class StreamConnection:
         repeatable: bool,
         timeout_s: float,
         deadline: Deadline | None = None,
-        min_wait_s: float = 0.0,
+        min_timeout_s: float = 0.0,
         waits_for_room: bool = True,
         is_stale: Callable[[], bool] | None = None,
         top_up: Callable[[], dict[str, Any] | None] | None = None,
@@ -198,9 +198,9 @@ class StreamConnection:
 
         Temporary errors (429, 503 and 507) are retried until the timeout expires. If an attempt may
         have taken effect, the item is sent again only if it is `repeatable`. `deadline` is the
-        end of a timeout that has begun earlier. A response is awaited for `min_wait_s` even if the
-        deadline is closer. Without `waits_for_room`, a definite 429 or 507 is returned immediately.
-        `top_up` may extend `item` in place (see `PendingRequest`).
+        end of a timeout that has begun earlier. If it is less than `min_timeout_s` away, the client
+        allows that time for the response. Without `waits_for_room`, a definite 429 or 507 is
+        returned immediately. `top_up` may extend `item` in place (see `PendingRequest`).
 
         Raises:
             Unavailable: No node received the item in time, or the client is misconfigured.
@@ -214,8 +214,8 @@ class StreamConnection:
         # A timeout of 0 allows no retries, but the first attempt still needs time.
         if (remaining_s := deadline.at_s - now_s) <= 0:
             response_deadline = Deadline(self.ticker, now_s + SINGLE_ROUND_TIMEOUT_S)
-        elif remaining_s < min_wait_s:
-            response_deadline = Deadline(self.ticker, now_s + min_wait_s)
+        elif remaining_s < min_timeout_s:
+            response_deadline = Deadline(self.ticker, now_s + min_timeout_s)
         # This becomes true once an attempt may have taken effect: it was sent and got no response,
         # or its error was not definite. A later rejection then no longer proves a failure.
         in_doubt = False

@@ -87,8 +87,9 @@ class QueueClient(AsyncOnly):
             `$MESSAGE_QUEUE_URL`, or `127.0.0.1:8000`. A single URL can also be a load balancer
             that passes WebSockets.
         timeout: How long a request is retried before it fails, in seconds or as a `timedelta`.
-            The default is 30 seconds. A blocked event loop extends it by up to two minutes. If
-            the last retry for a full queue is in flight, the call waits up to 0.5 seconds longer.
+            The default is 30 seconds. A blocked event loop extends it by up to two minutes. A
+            produce or publish that is sent close to its deadline can wait up to two seconds for
+            the response, which also delays the calls behind it.
         timeout_s: The earlier name of `timeout`.
         tls: A TLS context, or the path of a PEM file with the certificate authority to trust. The
             default is `$MESSAGE_QUEUE_CA`, or the system's certificates.
