@@ -319,7 +319,8 @@ class StoreNode:
     def report_event(self, event: str, details: str) -> None:
         """Report a replication event to the log, the event stream and the audit log."""
         # After any handover, the old primary may connect once more before it learns the new epoch.
-        is_routine = (event, details) == ("turned_away", Conflict.REPLACED)
+        # Its rejection is also the reason for the disconnection until the new primary connects.
+        is_routine = event in ("turned_away", "apart") and details == Conflict.REPLACED
         is_warning = event in WARNING_EVENTS and not (is_routine or self.health.is_expected(event))
         level = logging.WARNING if is_warning else logging.INFO
         text, peer = details, ""
