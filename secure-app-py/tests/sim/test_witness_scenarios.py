@@ -12,7 +12,7 @@ import pytest
 from secure_store import Entry, WrongService
 from secure_store.witness import server as witness_server
 from secure_store.witness.record_file import COPY_NAME
-from store_support.simulated_pair import FROM_PRIMARY, SimulatedPair, simulated
+from store_support.simulated_pair import FROM_PRIMARY, PORT, SimulatedPair, simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -90,6 +90,21 @@ async def test_planned_switches_and_lost_witness(pair: SimulatedPair) -> None:
     assert await pair.read(a, "k") == 1
     record = json.loads((pair.witness.directory / "witness.json").read_text())
     assert (record["epoch"], record["primary_id"]) == (3, "a")
+
+
+@simulated(has_witness=True)
+async def test_rejection_of_a_restarted_primary_is_no_warning(pair: SimulatedPair) -> None:
+    a, b = pair.nodes
+    a.terminate()
+    await pair.until_written(b, "k", 1)
+    await pair.until(lambda: b.has_logged("apart: cannot reach"))
+    # The old primary's connection must be rejected and closed before the new primary connects.
+    pair.loop.net.blackholed.add((a.address, PORT))
+    a.start()
+    await pair.until(lambda: b.has_logged("apart: Another primary has taken over"))
+    assert not b.has_logged("WARNING apart")
+    pair.loop.net.heal()
+    assert await pair.until_ready() is b
 
 
 @simulated(has_witness=True)
