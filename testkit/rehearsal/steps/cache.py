@@ -66,9 +66,16 @@ async def add_and_remove_node(production: Production, rng: Random) -> None:
 
 
 async def replace_node(production: Production, rng: Random) -> None:
-    """Declare a failed node lost, and add a new one."""
-    node = rng.choice(production.cache.nodes[1:])
-    production.cache.kill(node)
+    """Declare a failed node lost after the failover, and add a new one."""
+    cache, node = production.cache, rng.choice(production.cache.nodes[1:])
+
+    async def has_failed_over() -> bool:
+        state = await cache.get(cache.nodes[0], "/members")
+        return any(member["state"] == "down" for member in state.get("members", ()))
+
+    cache.kill(node)
+    # Successful visits do not prove a failover, because they may use only the other nodes' keys.
+    await until(has_failed_over, "the backups to take over", poll_s=POLL_S)
     await production.traffic.wait_for_success()
     await _remove_nodes(production, node)
     await _add_node(production)
