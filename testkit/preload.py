@@ -34,6 +34,7 @@ RunCommand = Callable[[str], Awaitable[str]]
 SINGLE_WRITES: Final = 50_000
 WRITERS: Final = 64  # The callers that send single writes concurrently.
 BATCH_WRITERS: Final = 4
+KEEPALIVE_BATCHES: Final = 7  # About as many locks as the client renews in one request.
 VALUE_CHARS: Final = 100
 DISK_BYTES: Final = 512 << 20  # The space that one node needs at full size, in any service.
 BACKLOG_QUEUES: Final = tuple(f"preload-{number}" for number in range(8))
@@ -175,6 +176,13 @@ class HeldLocks(DataSet):
                 pass
 
         await _for_each(range(math.ceil(self.single_writes / 2)), cycle, WRITERS)
+
+    async def build_keepalive(self, client: Any) -> dict[str, object]:
+        """Return the body of a `POST /keepalive` that renews the first batches of locks."""
+        [holder] = await client.holders(_key(0))
+        handles = self._handles[:KEEPALIVE_BATCHES]
+        tokens = {name: handle.fencing_token for handle in handles for name in handle.names}
+        return {"client_id": holder.client_id, "fencing_tokens": tokens}
 
     async def touch(self, client: Any) -> None:
         """Read the holder of a random lock."""

@@ -178,8 +178,8 @@ class Inspector:
                 for node in service.all_nodes
             }
             self._check_role(f"the largest {name} node", usages)
-            # A lock node's log fills for minutes after a restart. Its warm level is also its steady
-            # level, so `_check_role` already compares like with like.
+            # A lock node's log fills for minutes after a restart. Its warm level includes a full
+            # log, so `_check_role` already compares like with like.
             if name != "lock":
                 self._check_drift(name, usages, was_disturbed=step.service in (name, "all"))
 

@@ -9,12 +9,15 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any, Final
 
+from testkit.cluster import Reply
 from testkit.fault_table.workloads import ROOT, WORKLOADS
 from testkit.fixtures.services import LAYOUTS
 from testkit.preload import DATA_SETS, DataSet, HeldLocks
 from testkit.rehearsal.deployment.service import Service
 
 LEASE_MS: Final = 300_000  # Longer than any downtime, so that the preloaded locks stay held.
+KEEPALIVES_PER_ROUND: Final = 32
+FILLED_LOG_FRACTION: Final = 0.8  # The margin avoids another snapshot.
 CLIENT_CLASSES: Final = {"lock": "LockClient", "queue": "QueueClient", "cache": "CacheClient"}
 
 
@@ -58,6 +61,39 @@ class PreloadedData:
         """Send the writes that a stopped node misses."""
         async with _create_client(service) as client:
             await self._data_sets[service].write_singly(client)
+
+    async def fill_lock_log(self, service: Service) -> None:
+        """Renew leases until the lock manager has compacted its log and nearly filled it again.
+
+        The client's own renewals take minutes to do that. A leader needs the most memory when it
+        sends such a log to a follower, and its allocator keeps that memory afterward.
+        """
+        data, leader = self._data_sets[service], await service.main_node()
+        assert isinstance(data, HeldLocks)
+        async with _create_client(service) as client:
+            body = await data.build_keepalive(client)
+
+        async def renew() -> None:
+            async with service.connect(leader) as connection:
+                for _ in range(KEEPALIVES_PER_ROUND):
+                    reply = await connection.post("/keepalive", body)
+                    assert isinstance(reply, Reply), reply
+                    assert reply.status == 200, reply
+
+        async def count_snapshots() -> int:
+            return int((await service.get(leader, "/metrics"))["snapshots"])
+
+        async def renew_until_snapshot() -> int:
+            snapshots, rounds = await count_snapshots(), 0
+            while await count_snapshots() == snapshots:
+                await renew()
+                rounds += 1
+            return rounds
+
+        await renew_until_snapshot()  # The log is empty afterward.
+        rounds_per_log = await renew_until_snapshot()
+        for _ in range(int(rounds_per_log * FILLED_LOG_FRACTION)):
+            await renew()
 
     async def verify(self, service: Service) -> None:
         """Require that a service's data set is intact."""

@@ -17,6 +17,8 @@ async def miss_writes(name: str, production: Production, rng: Random) -> None:
     await service.wait_safe_to_stop(node)
     await service.stop(node)
     await production.preloaded_data.write_singly(service)
+    if name == "lock":
+        await production.preloaded_data.fill_lock_log(service)
     service.start(node)
     await service.wait_ready(node)
     await service.wait_safe_to_stop(service.others(node)[0])
