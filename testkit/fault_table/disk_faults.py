@@ -40,6 +40,8 @@ async def _keep_disk_full(target: Target) -> AsyncIterator[None]:
             fill_file_system(filler)
             await asyncio.sleep(FILL_INTERVAL_S)
 
+    # Filling a large disk can take seconds, which must not block the clients on this event loop.
+    await asyncio.to_thread(fill_file_system, filler)
     async with asyncio.TaskGroup() as group:
         task = group.create_task(fill_repeatedly())
         yield

@@ -5,6 +5,7 @@ The rules wait for up to a minute, so each drill affects all services at the sam
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from contextlib import AsyncExitStack
 from random import Random
@@ -91,7 +92,8 @@ async def fill_disks(production: Production, rng: Random) -> None:
     async with AsyncExitStack() as faults:
         # With no space for its audit log, a store node rejects scrapes, and NodeDown fires instead.
         filler = (await production.store.main_node()).data_dir / "filler"
-        filler.write_bytes(bytes(shutil.disk_usage(filler.parent).free - AUDIT_SPACE_BYTES))
+        size = shutil.disk_usage(filler.parent).free - AUDIT_SPACE_BYTES
+        await asyncio.to_thread(filler.write_bytes, bytes(size))
         faults.callback(filler.unlink)
         service: Service
         for service in production.quorum_services.values():
