@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from contextlib import closing
 from random import Random
@@ -38,7 +39,7 @@ async def fill_audit_disk(production: Production, rng: Random) -> None:
     filler = store.audit_files.get(replica, replica.data_dir / "audit").with_name("filler")
 
     async def is_rejected() -> bool:
-        fill_file_system(filler)
+        await asyncio.to_thread(fill_file_system, filler)
         reply = await store.request(replica, "GET", "/status")
         return isinstance(reply, Reply) and reply.json.get("error") == "Audit log unavailable"
 
