@@ -145,7 +145,12 @@ def _follow_token(path: str | None) -> Token | None:
     """Return the `token` argument of a client. A file is read again while the command runs."""
     if path is None or path == "-":
         return read_token(path)
-    return follow_token_file(expand_path(path), lambda file: read_token(str(file)))
+    # The first read uses the name as it was typed. On Windows, `Path` turns the slashes of a
+    # misplaced secret into backslashes, and an error would then print the secret as a file name.
+    original = expand_path(path)
+    return follow_token_file(
+        original, lambda file: read_token(path if file == original else str(file))
+    )
 
 
 def _unwrap_token(text: str) -> str:
