@@ -50,7 +50,9 @@ async def neglect_subscriber(production: Production, rng: Random) -> None:
 async def damage_message(production: Production, rng: Random) -> None:
     """Change a message on the disk of its running owner, and require the original body."""
     queue, body = production.queue, rng.randbytes(16).hex()
-    await queue.call("POST", "/produce", {"queue": "invoices", "body": body, "dedupe_id": body})
+    # A scrape makes the owner read the message, and the owner caches a frame that has several puts.
+    # A `dedupe_id` would add a second put, and the peek below would then not read the disk.
+    await queue.call("POST", "/produce", {"queue": "invoices", "body": body})
     owner = await queue.preferred_owner("invoices")
     await queue.restart(owner)  # The body is then no longer in memory.
     await queue.wait_healthy()
