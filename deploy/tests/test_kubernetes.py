@@ -281,6 +281,7 @@ def test_reinstall_reuses_volumes_and_secrets(shell, shop):
 
     shell.run("helm install ds deploy/chart --wait --set renderSecrets=true")
     assert get_secrets(shell) == secrets
+    shop_pod.wait_for_dns(shell)
     shop.send("verify")
 
 

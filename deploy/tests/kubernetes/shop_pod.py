@@ -10,6 +10,7 @@ import yaml
 
 from deploy.tests.installed import ROOT
 from scripts.tests.manual_pages import code_blocks
+from testkit.cluster import until_blocking
 
 HERE = Path(__file__).parent
 IMAGE = "localhost/shop-test:local"
@@ -30,6 +31,24 @@ def build_image(shell):
     shell.run(
         f"docker build -t {IMAGE} -f shop/Containerfile shop", f"kind load docker-image {IMAGE}"
     )
+
+
+def wait_for_dns(shell):
+    """Wait until the shop's pod resolves each Service to its current address.
+
+    The cluster's DNS server caches answers for 30 s. After a reinstall, it can therefore report
+    that a Service does not exist, or return its old address, although all pods are ready.
+    """
+    for service, _, _ in SERVICES:
+        manifest = json.loads(shell.run(f"kubectl get service ds-{service} -o json"))
+        address = manifest["spec"]["clusterIP"]
+        lookup = f"kubectl exec shop -- getent ahostsv4 ds-{service}"
+        until_blocking(
+            lambda address=address, lookup=lookup: address in shell.attempt(lookup).stdout.split(),
+            f"ds-{service} to resolve to {address}",
+            timeout_s=120,
+            poll_s=1,
+        )
 
 
 def create_manifest():
@@ -81,6 +100,7 @@ class ShopPod:
             "kubectl create -f shop.json",
             "kubectl wait pod/shop --for=condition=Ready --timeout=5m",
         )
+        wait_for_dns(shell)
         self._process = subprocess.Popen(
             ["kubectl", "exec", "-i", "shop", "--", "python", "shop_driver.py"],
             env=shell.variables,
