@@ -8,7 +8,7 @@ These results are from one run on two 2 GHz Xeon cores:
 
 | Event | Writes | Over 100 ms | Slowest write, ms |
 | --- | --- | --- | --- |
-| Ten workers start and exit | 12,999 | 0 | 31 |
-| A worker is frozen | 3,551 | 1 | 675 |
-| A worker is killed | 2,998 | 1 | 676 |
+| Ten workers start and exit | 10,358 | 0 | 36 |
+| A worker is frozen | 2,943 | 1 | 734 |
+| A worker is killed | 2,898 | 1 | 786 |
 """
