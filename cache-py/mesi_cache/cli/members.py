@@ -34,6 +34,7 @@ or with fewer than three members.
 
 No change begins until all members have verified and repaired their stored keys. If a member has
 found damage while another one is down, restart the damaged member so that it can repair itself.
+Without backups, a change waits until the members have deleted the keys of the previous handover.
 """
 _REMOVE_HELP = """
 With --lost, a cache without backups loses the node's keys, or with an external backing store only

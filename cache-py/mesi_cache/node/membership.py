@@ -48,6 +48,7 @@ from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.driver import Driver
 from mesi_cache.node.exports import Exports
 from mesi_cache.node.queries import Queries
+from mesi_cache.node.row_verification import TIMEOUT_S as VERIFICATION_TIMEOUT_S
 from mesi_cache.node.row_verification import RowVerification
 from mesi_cache.storage.directory.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.integrity.damage import fresh_start
@@ -55,7 +56,12 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store
 from mesi_cache.transport.peers import PeerHello, Peers
-from mesi_cache.transport.wire import MembershipRequest, MembershipResponse
+from mesi_cache.transport.wire import (
+    MembershipRequest,
+    MembershipResponse,
+    VerifyRequest,
+    VerifyResponse,
+)
 from mesi_cache.vendor.nodekit.peers.handshake import (
     Cause,
     LinkFailure,
@@ -111,6 +117,8 @@ class MembershipChanges:
         self._exports = Exports(peers, self._tasks)
         self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
         self._verification = RowVerification(memory, queries, self._tasks)
+        self._has_moved_keys = False  # Whether the keys of the last handover await deletion.
+        queries.serve(VerifyRequest, self._prepare_for_change)
         queries.serve(MembershipRequest, self._respond)
         self._list_versions: dict[str, int] = {}  # Of the latest list that each peer has sent.
         self._join_failure: LinkFailure | None = None  # Of the latest join request.
@@ -277,6 +285,7 @@ class MembershipChanges:
             epoch = await memory.epoch_file.advance() if needs_reset else memory.epoch_file.epoch
             # There is no await below, so the switch is atomic.
             self._cluster = cluster
+            self._has_moved_keys = not members.previous
             if self._adopting is members:
                 self._adopting = None
             step = self._driver.step()
@@ -317,8 +326,26 @@ class MembershipChanges:
         await asyncio.sleep(LEAVE_GRACE_S)
         if self._machine.membership.members == members and self._adopting is None:
             self._connect_members(members)
-            if not self._machine.replication.view.number:  # A view deletes them by itself.
+            await self._delete_moved_keys()
+
+    async def _delete_moved_keys(self) -> None:
+        async with self._adoption_lock:
+            # A view deletes them by itself.
+            if self._has_moved_keys and not self._machine.replication.view.number:
                 await self._memory.transfer.keep_only(self._keys_at(self._me))
+                self._has_moved_keys = False
+
+    async def _prepare_for_change(self, request: VerifyRequest) -> VerifyResponse:
+        """Verify the rows if there are backups, or else delete the keys of the last handover.
+
+        A member that still had to delete those keys would switch to the next list long after the
+        others, and the keys that it must hand over would be unavailable meanwhile.
+        """
+        if self._machine.replication.view.has_backups:
+            return await self._verification.verify_locally(request)
+        deletion = self._tasks.spawn(self._delete_moved_keys())
+        await asyncio.wait((deletion,), timeout=VERIFICATION_TIMEOUT_S)
+        return VerifyResponse(request.request_id, deletion.done())
 
     def _keys_at(self, home: str) -> KeySelector:
         placement = self._machine.placement
@@ -519,7 +546,7 @@ class MembershipChanges:
             return HTTP_CONFLICT, {
                 "error": "Another change is in progress",
                 "detail": f"The stored keys of {', '.join(map(self._url_of, unverified))} are "
-                "still being verified or repaired. Retry in a few seconds",
+                "still being verified, repaired or cleaned up. Retry in a few seconds",
                 "addr": url,
             }
         step = self._driver.step()
@@ -580,11 +607,14 @@ class MembershipChanges:
         return _describe_result(result, "leave", url, (step.adopt or members).version)
 
     async def _find_unverified(self, lost: Sequence[str]) -> list[str]:
-        """Return the members whose rows may be damaged, if a change would delete their backups."""
-        if self._adopting is not None or not self._machine.replication.view.has_backups:
+        """Return the members that have not completed `_prepare_for_change`."""
+        members = self._machine.membership.members
+        # Without backups, the keys of a lost member are unavailable until it has been removed.
+        is_urgent = bool(lost) and not self._machine.replication.view.has_backups
+        if self._adopting is not None or members.previous or is_urgent:
             return []
-        names = self._machine.membership.members.names
-        return await self._verification.find_unverified(name for name in names if name not in lost)
+        names = [name for name in members.names if name not in lost]
+        return await self._verification.find_unverified(names)
 
     async def _agree_on(self, successor: Members, deadline_ms: float) -> bool:
         """Propose a last view that names `successor`. Return whether it was chosen in time."""

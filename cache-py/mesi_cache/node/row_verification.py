@@ -41,7 +41,6 @@ class RowVerification:
         self._scan: asyncio.Task[None] | None = None  # The latest local verification.
         self._valid_until_s = 0.0  # Until when its result counts, on the event loop's clock.
         self._has_passed = False
-        queries.serve(VerifyRequest, self._verify_locally)
 
     async def find_unverified(self, names: Iterable[str]) -> list[str]:
         """Return the members that have found damage, or have not finished within `TIMEOUT_S`."""
@@ -59,7 +58,8 @@ class RowVerification:
         """Make the next change verify the rows again, because this one has begun."""
         self._valid_until_s = 0.0
 
-    async def _verify_locally(self, request: VerifyRequest) -> VerifyResponse:
+    async def verify_locally(self, request: VerifyRequest) -> VerifyResponse:
+        """Read this member's rows, and respond within `TIMEOUT_S`."""
         if self._memory.damage:
             return VerifyResponse(request.request_id, False)
         is_outdated = asyncio.get_running_loop().time() >= self._valid_until_s

@@ -50,7 +50,7 @@ class MembershipResponse(msgspec.Struct, frozen=True, array_like=True, tag="Tell
 
 
 class VerifyRequest(msgspec.Struct, frozen=True, array_like=True, tag="VerifyRequest"):
-    """The coordinator's request to verify all stored rows before a membership change."""
+    """The coordinator's request to verify or clean up the stored rows before a change."""
 
     request_id: int
 

@@ -10,6 +10,7 @@ import pytest
 from cache_support.disk_faults import KEYS, Dataset, readiness
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.records.transfer import KeyTransfer
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -174,5 +175,74 @@ def test_clients_are_served_between_a_removal_and_a_join(
         assert len((await cluster.get(hosts[0], "/members"))["members"]) == 2
         await cluster.until_healthy()
         await data.check()
+
+    simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize(("size", "copies"), [(1, 2), (2, 1), (3, 1)])
+@pytest.mark.parametrize("second_change", ["join", "leave"])
+def test_change_waits_until_the_keys_of_the_previous_handover_are_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, copies: int, second_change: str
+) -> None:
+    keep_only = FileStore.keep_only
+
+    async def delete_slowly(store: FileStore, select, *arguments) -> None:
+        stored_keys = [key for key in KEYS if await store.has(key)]
+        if len(select(stored_keys)) < len(stored_keys):
+            await asyncio.sleep(20)
+        await keep_only(store, select, *arguments)
+
+    async def script(cluster: Servers) -> None:
+        hosts, data = await cluster.start(size, f"--copies={copies}"), Dataset(cluster)
+        await data.write()
+        monkeypatch.setattr(FileStore, "keep_only", delete_slowly)
+        joiner = cluster.join()
+
+        async def wait_for_list(version: int) -> None:
+            async def problem() -> object:
+                return (await cluster.get(joiner, "/members")).get("version", 0) < version
+
+            await cluster.until(problem)
+
+        async def is_leave_rejected() -> object:
+            body = {"addr": cluster.url(hosts[0])}
+            status, body = await cluster.request(joiner, "/admin/leave", body)
+            assert status == 202 or body["error"] == "Another change is in progress", body
+            return status != 202
+
+        await cluster.until_ready(joiner)
+        await wait_for_list(3)
+        if second_change == "join":
+            cluster.join()
+        else:
+            await cluster.until(is_leave_rejected)
+        await wait_for_list(4)
+        async with asyncio.timeout(3):
+            await data.check([joiner])
+
+    simulate(tmp_path, script)
+
+
+def test_returning_keys_are_current_if_their_old_home_restarted_before_it_deleted_them(
+    tmp_path: Path,
+) -> None:
+    async def script(cluster: Servers) -> None:
+        (home,), data = await cluster.start(1), Dataset(cluster)
+        await data.write()
+        joiner = cluster.join()
+        await cluster.until_ready(joiner)
+
+        async def is_changing() -> object:
+            return (await cluster.get(home, "/members"))["change"]
+
+        await cluster.until(is_changing)
+        home.kill()
+        home.start()
+        await cluster.until_healthy()
+        await data.write(KEYS[12:], deleting=KEYS[:6])
+        status, body = await cluster.request(home, "/admin/leave", {"addr": cluster.url(joiner)})
+        assert status == 202, body
+        await cluster.until(is_changing)
+        await data.check([home])
 
     simulate(tmp_path, script)
