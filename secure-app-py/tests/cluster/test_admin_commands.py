@@ -224,17 +224,6 @@ async def _write_forever(store: SecureClient) -> None:
         await store.set("busy", n)
 
 
-async def _wait_until_link_is_reported(cluster: Cluster) -> None:
-    """Wait until the primary's status and audit log no longer show a failed first connection."""
-    async with cluster.client(0) as admin:
-
-        async def is_reported() -> bool:
-            return (await http_get(admin, "/status")).json["apart"] is None
-
-        await until(is_reported)
-        assert (await set_value(admin, "k", 1)).status == 200  # A write flushes the audit log.
-
-
 async def test_doctor_production_checklist(tmp_path: Path) -> None:
     bootstrap = await run(tmp_path, "token", "bootstrap", "tokens.json", "--name", "ops")
     for args in (["cert"], ["cert", "--cert", "b.crt", "--key", "b.pem"]):
@@ -271,7 +260,9 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         tmp_path, "--tokens_file=tokens.json", headers={"Authorization": f"Bearer {token}"}
     )
     async with hardened_cluster:
-        await _wait_until_link_is_reported(hardened_cluster)
+        async with hardened_cluster.client(0) as admin:
+            # A write flushes the audit log, which may still end with a failed first connection.
+            assert (await set_value(admin, "k", 1)).status == 200
         result = await run(tmp_path, "backup", "--id", "nodeA", "--out", "backups.1")
         assert result.returncode == 0, result.stderr
         (tmp_path / "kept").mkdir()
@@ -380,6 +371,7 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
                 return not (await store.set("kept", "again")).degraded
 
             await until(write_is_replicated)
+        await cluster.wait_linked()
         await cluster.terminate_all()
     for name in ("nodeA", "nodeB"):
         assert (await run(tmp_path, "doctor", "--id", name)).stdout == "ok\n"

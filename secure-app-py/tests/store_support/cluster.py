@@ -37,19 +37,23 @@ class Pair(Cluster):
 
     async def link_state(self, index: int = 0) -> str:
         """Return the `link` field of a node's status, or "unknown" if the request fails."""
-        async with self.client(index) as client:
-            reply = await client.get("/status")
-        if not isinstance(reply, Reply):
-            return "unknown"
-        return "unknown" if reply.status != 200 else str(reply.json["link"])
+        return str((await self._status(index)).get("link", "unknown"))
 
     async def wait_linked(self, index: int = 0) -> None:
         """Wait until the primary at `index` reports that its replica has caught up.
 
         The replica's readiness does not show that. A disconnected replica is ready, but responds
         with 503 after it reconnects, until it has the writes that it missed.
+
+        The wait includes the node's next tick, which clears the reason for the last disconnection.
+        If the pair were stopped before that tick, `doctor` could report it as disconnected.
         """
-        await until(lambda: self._link_is(index, "live"))
+
+        async def is_linked() -> bool:
+            status = await self._status(index)
+            return status.get("link") == "live" and status["apart"] is None
+
+        await until(is_linked)
 
     async def wait_unlinked(self, index: int = 0) -> None:
         """Wait until a node has noticed that its peer is gone.
@@ -58,6 +62,12 @@ class Pair(Cluster):
         outcome instead of a definite rejection.
         """
         await until(lambda: self._link_is(index, "down"))
+
+    async def _status(self, index: int) -> dict:
+        """Return a node's status, which is empty if the request fails."""
+        async with self.client(index) as client:
+            reply = await client.get("/status")
+        return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
 
     async def _link_is(self, index: int, expected_state: str) -> bool:
         return await self.link_state(index) == expected_state
