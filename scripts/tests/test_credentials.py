@@ -15,7 +15,7 @@ import pytest
 from nodekit.config.tls import client_context
 from scripts.tests.manual_pages import shell_commands
 from scripts.tests.releases import MAIN_FILES
-from scripts.tests.sandbox import ROOT
+from scripts.tests.sandbox import ROOT, free_port_base
 from testkit.browser import chromium, find_chromium
 from testkit.cluster import (
     Cluster,
@@ -23,7 +23,6 @@ from testkit.cluster import (
     NodeProcess,
     NodeView,
     Reply,
-    free_port,
     namespaces_unavailable,
     until,
 )
@@ -115,7 +114,7 @@ async def test_dev_accepts_relative_paths_and_tls(service: str, tmp_path: Path) 
     run_shell(service, shell_commands("deploy/machines.md", "Turn on TLS"), tmp_path)
     (tmp_path / "tokens.json").write_text("[]")
     package = LAYOUTS[service].package
-    argv = [sys.executable, "-m", package, "dev", "--nodes=2", f"--port={free_port()}"]
+    argv = [sys.executable, "-m", package, "dev", "--nodes=2", f"--port={free_port_base()}"]
     argv += ["--tokens_file", "tokens.json", *TLS_FLAGS]
     with NodeProcess(
         "dev", argv, log=tmp_path / "log", cwd=tmp_path, env=import_path(service)
