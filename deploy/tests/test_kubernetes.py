@@ -97,6 +97,21 @@ def wait_for_pods(shell, replaced=()):
     until_blocking(are_ready, "all pods to be ready", timeout_s=900, poll_s=2)
 
 
+def delete_pods(shell, command, timeout_s=900):
+    """Run a `kubectl delete pod` command, and wait until the deleted pods are gone.
+
+    If kubectl waits for several pods itself, it can mistake a replacement for a deleted pod and
+    hang (https://github.com/kubernetes/kubernetes/issues/135562).
+    """
+
+    def are_gone():
+        pods = get_objects(shell, "pods").values()
+        return all("deletionTimestamp" not in pod["metadata"] for pod in pods)
+
+    shell.run(f"{command} --wait=false")
+    until_blocking(are_gone, "the deleted pods to stop", timeout_s=timeout_s, poll_s=1)
+
+
 def get_members(shell, service):
     output = shell.run(f"kubectl exec ds-{service}-0 -- {COMMANDS[service]} members list --json")
     return sorted(json.loads(line)["id"] for line in output.splitlines())
@@ -185,7 +200,7 @@ def test_deleted_pods_return(shell, shop):
     names = [f"ds-{service}-1" for service in COMMANDS]
     pods = get_pod_ids(shell)
     with shop.undisturbed():
-        shell.run(f"kubectl delete pod {' '.join(names)}")
+        delete_pods(shell, f"kubectl delete pod {' '.join(names)}")
         wait_for_pods(shell, replaced=[pods[name] for name in names])
 
 
@@ -212,11 +227,9 @@ def test_replaced_volumes_are_filled(shell, shop, names):
     )
     claims, pods = get_objects(shell, "pvc"), get_pod_ids(shell)
     with shop.undisturbed():
-        shell.run(
-            delete_claim.replace("data-ds-queue-1", " ".join(f"data-ds-{x}" for x in names)),
-            delete_pod.replace("ds-queue-1", " ".join(f"ds-{name}" for name in names)),
-            remove_lost if "cache-3" in names else set_anchors_aside,
-        )
+        shell.run(delete_claim.replace("data-ds-queue-1", " ".join(f"data-ds-{x}" for x in names)))
+        delete_pods(shell, delete_pod.replace("ds-queue-1", " ".join(f"ds-{x}" for x in names)))
+        shell.run(remove_lost if "cache-3" in names else set_anchors_aside)
         wait_for_pods(shell, replaced=[pods[f"ds-{name}"] for name in names])
     for name, claim in get_objects(shell, "pvc").items():
         is_new = claim["metadata"]["uid"] != claims[name]["metadata"]["uid"]
@@ -238,7 +251,7 @@ def test_plain_reduction_is_refused(shell, shop):
 
 def test_complete_restart_loses_nothing(shell, shop):
     pods = get_pod_ids(shell).values()
-    shell.run(f"kubectl delete pod --now {RELEASE}")
+    delete_pods(shell, f"kubectl delete pod --now {RELEASE}")
     wait_for_pods(shell, replaced=pods)
     shop.send("verify")
 
@@ -246,8 +259,8 @@ def test_complete_restart_loses_nothing(shell, shop):
 def test_pods_of_a_cluster_without_a_majority_stop(shell, shop):
     """The last pods are never safe to stop, which must not delay them for the whole timeout."""
     shell.run("kubectl cordon -l kubernetes.io/os=linux")
-    shell.run("kubectl delete pod --now ds-lock-0 ds-lock-1 ds-lock-2")
-    shell.run("kubectl delete pod --timeout=3m ds-lock-3 ds-lock-4")
+    delete_pods(shell, "kubectl delete pod --now ds-lock-0 ds-lock-1 ds-lock-2")
+    delete_pods(shell, "kubectl delete pod ds-lock-3 ds-lock-4", timeout_s=180)
     shell.run("kubectl uncordon -l kubernetes.io/os=linux")
     wait_for_pods(shell)
     shop.send("verify")
