@@ -24,7 +24,19 @@ USER = {"Authorization": "Bearer token-user-ABC"}
 DEADLINE_S = 20.0 * TIMEOUT_SCALE
 
 
-class Pair(Cluster):
+class StoreCluster(Cluster):
+    """Real nodes of the store, with or without a witness."""
+
+    status_timeout_s: float | None = None  # None selects the client's default.
+
+    async def status(self, index: int) -> dict[str, Any]:
+        """Return a node's status, or {} if it does not respond."""
+        async with self.client(index) as client:
+            reply = await client.get("/status", timeout_s=self.status_timeout_s)
+        return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
+
+
+class Pair(StoreCluster):
     """A cluster of two nodes that counts as started only when the replica has caught up.
 
     Otherwise a slow start of the replica would make a test run against a single primary.
@@ -37,7 +49,7 @@ class Pair(Cluster):
 
     async def link_state(self, index: int = 0) -> str:
         """Return the `link` field of a node's status, or "unknown" if the request fails."""
-        return str((await self._status(index)).get("link", "unknown"))
+        return str((await self.status(index)).get("link", "unknown"))
 
     async def wait_linked(self, index: int = 0) -> None:
         """Wait until the primary at `index` reports that its replica has caught up.
@@ -50,7 +62,7 @@ class Pair(Cluster):
         """
 
         async def is_linked() -> bool:
-            status = await self._status(index)
+            status = await self.status(index)
             return status.get("link") == "live" and status["apart"] is None
 
         await until(is_linked)
@@ -61,16 +73,11 @@ class Pair(Cluster):
         Until then, the node accepts writes and tries to replicate them, so a client gets an unknown
         outcome instead of a definite rejection.
         """
-        await until(lambda: self._link_is(index, "down"))
 
-    async def _status(self, index: int) -> dict:
-        """Return a node's status, which is empty if the request fails."""
-        async with self.client(index) as client:
-            reply = await client.get("/status")
-        return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
+        async def is_unlinked() -> bool:
+            return await self.link_state(index) == "down"
 
-    async def _link_is(self, index: int, expected_state: str) -> bool:
-        return await self.link_state(index) == expected_state
+        await until(is_unlinked)
 
 
 def make_pair(

@@ -6,25 +6,21 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from store_support.cluster import ADMIN, DEADLINE_S, MAIN
-from testkit.cluster import Cluster, NodeView, Reply, until
+from store_support.cluster import ADMIN, DEADLINE_S, MAIN, StoreCluster
+from testkit.cluster import NodeView, Reply, until
 
 WITNESS = 2  # The witness's index in the cluster. The nodes are 0 and 1.
 
 
-class WitnessedPair(Cluster):
+class WitnessedPair(StoreCluster):
     """Two nodes and a witness. They count as started when a failover would succeed."""
+
+    status_timeout_s = 1
 
     async def start_all(self, timeout_s: float = DEADLINE_S) -> None:
         """Start all three processes, and wait until the pair is ready for a failover."""
         await super().start_all(timeout_s)
         await self.wait_failover_ready()
-
-    async def status(self, index: int) -> dict[str, Any]:
-        """Return a node's status, or {} if it does not respond."""
-        async with self.client(index) as client:
-            reply = await client.get("/status", timeout_s=1)
-        return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
 
     async def wait_failover_ready(self) -> int:
         """Wait until both nodes are ready for a failover, and return the primary's index."""
