@@ -13,6 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from secure_store.transport.forwarder import Forwarder
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.peers import connection_turns
 from secure_store.vendor.nodekit.peers.connection_turns import MAX_HANDSHAKES
 
 STUB_TLS = SimpleNamespace(current=SimpleNamespace(anonymous=True))
@@ -79,6 +80,7 @@ async def test_write_is_not_repeated_after_disconnect(method: str, has_crashed: 
 async def test_burst_connects_gradually_and_slow_requests_block_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(connection_turns, "MAX_TURN_S", 3600)
     all_arrived = asyncio.Barrier(10 * MAX_HANDSHAKES)
     connect, connecting, counts = aiohttp.TCPConnector.connect, set(), []
 
