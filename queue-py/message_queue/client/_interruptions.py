@@ -47,6 +47,14 @@ class SignalRecorder:
         SignalRecorder.has_received = True
         self._handler(number, frame)
 
+    def install(self, number: int) -> None:
+        """Take the place of the application's handler."""
+        signal.signal(number, self)
+        # An event loop's `add_signal_handler` sets SA_RESTART, which `signal.signal` clears. A C
+        # library's blocking call would then fail with EINTR.
+        if getattr(self._handler, "__module__", None) in ("asyncio.unix_events", "uvloop.loop"):
+            signal.siginterrupt(number, False)
+
 
 def is_interruption(error: BaseException) -> bool:
     """Return whether an exception means that a job was canceled or stopped by a signal."""

@@ -305,13 +305,13 @@ def record_stop_signals() -> None:
         handler = signal.getsignal(signal.SIGTERM)
         # gevent can replace `_on_sigterm` with a handler in C, which `getsignal` does not report.
         if callable(handler) and handler is not _on_sigterm and type(handler) is not SignalRecorder:
-            signal.signal(signal.SIGTERM, SignalRecorder(handler))
+            SignalRecorder(handler).install(signal.SIGTERM)
         for number in _OTHER_SHUTDOWN_SIGNALS:
             handler = signal.getsignal(number)
             # This excludes Ctrl-C's default handler, and that of `asyncio.run`, which compares by
             # identity.
             if inspect.isfunction(handler) or inspect.ismethod(handler):
-                signal.signal(number, SignalRecorder(handler))
+                SignalRecorder(handler).install(number)
 
 
 def _on_sigterm(signal_number: int, _: object) -> None:
