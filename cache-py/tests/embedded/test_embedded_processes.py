@@ -101,3 +101,22 @@ assert mesi_cache.blocking.node.CacheNode is mesi_cache.blocking.CacheNode
 
 def test_submodules_load_when_they_are_used_as_attributes(tmp_path: Path) -> None:
     run_program(SUBMODULE_ATTRIBUTES, tmp_path)
+
+
+NODE_AFTER_MAIN_THREAD = """
+import os, sys, threading
+from mesi_cache import blocking
+
+def use_node():
+    threading.main_thread().join()
+    with blocking.CacheNode(sys.argv[1], data_dir="data") as node:
+        node.set("a", 1)
+        assert node.get("a") == 1
+
+threading.excepthook = lambda failure: (print(failure, file=sys.stderr), os._exit(1))
+threading.Thread(target=use_node).start()
+"""
+
+
+def test_node_can_first_be_used_after_the_main_thread_has_ended(tmp_path: Path) -> None:
+    run_program(NODE_AFTER_MAIN_THREAD, tmp_path, f"127.0.0.1:{free_ports(1)[0]}")
