@@ -93,7 +93,7 @@ export class Keys {
     else {
       try {
         const { value } = await this.#live.request(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
-        opened.revealed[version] = formatValue(value);
+        opened.revealed[version] = value;
       } catch (error) {
         opened.error = error.message;
       }
@@ -150,17 +150,18 @@ export class Keys {
                 ? html`<button class="small" aria-expanded=${entry.version in revealed} aria-label="${entry.version in revealed ? "Hide" : "Show"} version ${entry.version}"
                     onClick=${() => this.#toggleValue(opened, entry.version)}>${entry.version in revealed ? "Hide" : "Show"}</button>${expiry(entry)}`
                 : html`<span class="soft">${unreadableReason(entry)}</span>`}
-                ${entry.readable && entry.version in revealed && html`<pre>${revealed[entry.version]}</pre>`}</td>
+                ${entry.readable && entry.version in revealed && renderValue(revealed[entry.version])}</td>
             </tr>`)}
           </tbody>
         </table>`}`;
   }
 }
 
-/** Format a value. Text is quoted only if it would look blank, or like a number, a boolean or null. */
-function formatValue(value) {
-  const isPlainText = typeof value === "string" && !/^(\s*|true|false|null|-?[\d.]+)$/.test(value);
-  return isPlainText ? value : JSON.stringify(value, null, 2);
+/** Render a value as it should be copied. Label text that looks like a number, a boolean or null. */
+function renderValue(value) {
+  const isText = typeof value === "string" && value.trim() !== ""; // Blank text needs its quotes.
+  return html`<pre>${isText ? value : JSON.stringify(value, null, 2)}</pre>
+    ${isText && /^(true|false|null|-?[\d.]+)$/.test(value) && html`<span class="soft">Stored as text</span>`}`;
 }
 
 function expiry({ expires_ms: at }) {

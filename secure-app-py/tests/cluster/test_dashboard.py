@@ -339,13 +339,16 @@ async def test_values_are_distinct_and_delete_spares_a_newer_version(
 ) -> None:
     visitor.expect_error("status of 409")
     page = await open_dashboard(visitor, cluster, 1, ADMIN_TOKEN)
-    values = [False, "false", None, "", 0, {}]
+    values = [False, "false", None, "", 0, {}]  # Only "false" needs a label.
     for value in values:
         await request_json(cluster, "POST", "/set", {"key": "a/kinds", "value": value})
     await key_button(page, "a/kinds").click()
+    history = page.get_by_role("table", name="History of a/kinds")
     for version, value in enumerate(values, 1):
         await key_button(page, f"Show version {version}").click()
-        await expect(page.locator("pre").first).to_have_text(json.dumps(value))
+        cell = history.get_by_role("cell", name=f"Hide version {version}")
+        await expect(cell.locator("pre")).to_have_text(value or json.dumps(value))
+        await expect(cell.get_by_text("Stored as text")).to_have_count(int(value == "false"))
     await key_button(page, "Delete a/kinds").click()
     await request_json(cluster, "POST", "/set", {"key": "a/kinds", "value": "newer"})
     await key_button(page, "Delete").click()
