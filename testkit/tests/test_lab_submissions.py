@@ -150,6 +150,17 @@ def test_other_version_is_reported(select):
     assert selection.remarks == ["ann/election.py was chosen instead of ann/election (1).py."]
 
 
+def test_correct_table_is_preferred_to_its_draft(select):
+    table = original_files(MESI)[TABLE].encode()
+    draft = table.replace(b"= {\n", b"= {\n    None: None,\n")
+    selection = select({"table.py": table, "table_old.py": draft}, MESI)
+    assert chosen(selection) == ["table.py"]
+    assert selection.remarks == [
+        "ann/table.py equals the repository's solution, as a correct table may.",
+        "ann/table.py was chosen instead of ann/table_old.py.",
+    ]
+
+
 @pytest.mark.parametrize(
     "files", [PROJECT, lab_copy("lab-2", SOLUTION, "replication")], ids=["project", "other lab"]
 )

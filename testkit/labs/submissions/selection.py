@@ -163,7 +163,7 @@ class _Selector:
             if lab_file in defined or (is_named and not defined):
                 comparison = compare(file.text, lab_file)
                 is_in_lab_copy = self._is_in_lab_copy(file.path)
-                origin = self._find_origin(file.path, comparison)
+                origin = self._find_origin(file.path, comparison, lab_file)
                 candidates.append(
                     _Candidate(file, comparison, bool(defined), origin, name_score, is_in_lab_copy)
                 )
@@ -177,13 +177,15 @@ class _Selector:
             for parent in path.parents
         )
 
-    def _find_origin(self, path: PurePosixPath, comparison: Comparison) -> _Origin:
+    def _find_origin(
+        self, path: PurePosixPath, comparison: Comparison, lab_file: LabFile
+    ) -> _Origin:
         if not comparison.is_solution:
             return _Origin.SKELETON if comparison.is_skeleton else _Origin.STUDENT
         is_in_package = path.with_name("__init__.py") in self._paths
         if is_in_package and not self._is_in_lab_copy(path):
             return _Origin.REPOSITORY
-        return _Origin.COPY
+        return _Origin.STUDENT if lab_file.tables else _Origin.COPY  # A correct table may be equal.
 
     def _choose(self, lab_file: LabFile) -> None:
         selection, name = self._selection, PurePosixPath(lab_file.path).name
@@ -251,7 +253,7 @@ class _Selector:
 
 def _remark_on(candidate: _Candidate, lab_file: LabFile) -> list[str]:
     path, copied = candidate.file.path, candidate.comparison.copied_functions
-    if candidate.origin is _Origin.COPY and lab_file.tables:
+    if candidate.comparison.is_solution and lab_file.tables:
         return [f"{path} equals the repository's solution, as a correct table may."]
     if candidate.origin is not _Origin.STUDENT:
         return [f"{path} is {_REASONS[candidate.origin]}."]
