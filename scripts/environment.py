@@ -63,7 +63,8 @@ def _create(directory: Path) -> Interpreter:
 def _add_pip(interpreter: Interpreter) -> None:
     """Install pip into an environment that lacks it, such as a new one or one from uv."""
     if interpreter.has_venv:
-        command = [interpreter.path, "-m", "ensurepip", "--default-pip"]
+        # Without -I, a file such as queue.py in the current directory would replace a module.
+        command = [interpreter.path, "-I", "-m", "ensurepip", "--default-pip"]
     else:
         command = [obtain_uv(), "pip", "install", f"--python={interpreter.path}", "pip"]
     if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode != 0:

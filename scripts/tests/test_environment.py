@@ -85,6 +85,15 @@ def test_module_in_the_working_directory_does_not_break_the_probe(tmp_path, monk
     assert probe(sys.executable).is_recent
 
 
+def test_module_in_the_working_directory_does_not_break_pip(tmp_path, monkeypatch) -> None:
+    for name in ("queue.py", "random.py"):
+        (tmp_path / name).write_text("raise SystemExit(1)")
+    (tmp_path / "requirements.txt").touch()
+    monkeypatch.chdir(tmp_path)
+    result = prepare(tmp_path / ".venv", tmp_path / "requirements.txt")
+    assert result.returncode == 0, result.stderr
+
+
 @pytest.mark.parametrize("file", sorted(ROOT.glob("*-py/requirements.txt")))
 def test_requirements_have_no_url(file: Path) -> None:
     """The universal resolver of uv opens a URL even if its marker is false."""
