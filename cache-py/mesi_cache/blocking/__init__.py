@@ -15,7 +15,7 @@ its own node or connections on first use, so a server can import the program bef
 workers. They are closed when the interpreter exits.
 """
 
-# A node needs this class. Its module cannot be imported once the main thread has ended.
+# `CacheNode` loads lazily and needs this class, whose import fails after the main thread ends.
 from concurrent.futures import ThreadPoolExecutor as _ThreadPoolExecutor  # noqa: F401 - see above
 from importlib import import_module
 from typing import TYPE_CHECKING

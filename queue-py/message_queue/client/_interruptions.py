@@ -48,7 +48,7 @@ class SignalRecorder:
         self._handler(number, frame)
 
     def install(self, number: int) -> None:
-        """Take the place of the application's handler."""
+        """Install this recorder as the handler of the signal `number`."""
         signal.signal(number, self)
         # An event loop's `add_signal_handler` sets SA_RESTART, which `signal.signal` clears. A C
         # library's blocking call would then fail with EINTR.

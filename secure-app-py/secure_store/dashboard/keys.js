@@ -15,7 +15,7 @@ export class Keys {
   #prefix = "";
   #loadId = 0;
   #debounceTimer = 0;
-  #opened = null; // {key, verbs, versions, revealed: version -> value, error}
+  #opened = null; // {key, verbs, versions, revealed: version -> rendered value, error}
 
   constructor(live) {
     this.#live = live;
@@ -93,7 +93,7 @@ export class Keys {
     else {
       try {
         const { value } = await this.#live.request(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
-        opened.revealed[version] = value;
+        opened.revealed[version] = renderValue(value);
       } catch (error) {
         opened.error = error.message;
       }
@@ -150,7 +150,7 @@ export class Keys {
                 ? html`<button class="small" aria-expanded=${entry.version in revealed} aria-label="${entry.version in revealed ? "Hide" : "Show"} version ${entry.version}"
                     onClick=${() => this.#toggleValue(opened, entry.version)}>${entry.version in revealed ? "Hide" : "Show"}</button>${expiry(entry)}`
                 : html`<span class="soft">${unreadableReason(entry)}</span>`}
-                ${entry.readable && entry.version in revealed && renderValue(revealed[entry.version])}</td>
+                ${entry.readable && revealed[entry.version]}</td>
             </tr>`)}
           </tbody>
         </table>`}`;

@@ -185,7 +185,8 @@ class _Selector:
         is_in_package = path.with_name("__init__.py") in self._paths
         if is_in_package and not self._is_in_lab_copy(path):
             return _Origin.REPOSITORY
-        return _Origin.STUDENT if lab_file.tables else _Origin.COPY  # A correct table may be equal.
+        # A correct table may equal the solution, so it still counts as the student's own work.
+        return _Origin.STUDENT if lab_file.tables else _Origin.COPY
 
     def _choose(self, lab_file: LabFile) -> None:
         selection, name = self._selection, PurePosixPath(lab_file.path).name
