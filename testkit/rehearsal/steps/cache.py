@@ -121,12 +121,8 @@ async def recover_lost_disk(production: Production, rng: Random) -> None:
 
 @asynccontextmanager
 async def _loss_of_values(production: Production) -> AsyncIterator[None]:
-    """Allow a block to lose any value. The customers log in again afterward."""
-    async with (
-        production.preloaded_data.allow_loss(production.cache),
-        production.traffic.paused("cache"),
-        production.downtime(production.cache),
-    ):
+    """Allow a block to lose the application's values. The customers log in again afterward."""
+    async with production.traffic.paused("cache"), production.downtime(production.cache):
         yield
         await production.cache.wait_healthy()
         await old_data.write(production.cache)
@@ -134,19 +130,24 @@ async def _loss_of_values(production: Production) -> AsyncIterator[None]:
 
 
 async def recover_lost_majority(production: Production, rng: Random) -> None:
-    """Declare two nodes lost, and add two new ones."""
-    lost_nodes = production.cache.nodes[1:]
-    async with _loss_of_values(production):
-        production.cache.kill(*lost_nodes)
-        await _remove_nodes(production, *lost_nodes)
-    for _ in lost_nodes:
-        await _add_node(production)
+    """Declare two nodes lost, and add two new ones.
+
+    The preloaded data is stored again only after the new nodes have joined, because the warm level
+    applies to three nodes. A node that receives all keys alone needs about 30 MiB more memory.
+    """
+    cache, lost_nodes = production.cache, production.cache.nodes[1:]
+    async with production.preloaded_data.allow_loss(cache):
+        async with _loss_of_values(production):
+            cache.kill(*lost_nodes)
+            await _remove_nodes(production, *lost_nodes)
+        for _ in lost_nodes:
+            await _add_node(production)
 
 
 async def accept_data_loss(production: Production, rng: Random) -> None:
     """Start all nodes without their databases, and with the file `accept-data-loss`."""
     cache = production.cache
-    async with _loss_of_values(production):
+    async with production.preloaded_data.allow_loss(cache), _loss_of_values(production):
         await cache.stop(*cache.nodes)
         for node in cache.nodes:
             apply_damage(node.data_dir / "memory.db", Damage.MISSING, rng)
