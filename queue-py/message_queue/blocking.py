@@ -43,7 +43,7 @@ from message_queue.client import (
     WrongService,
     tracing,
 )
-from message_queue.client.leases import install_sigterm_handler, record_stop_signals
+from message_queue.client.leases import sigterm_handler
 from message_queue.client.message import delivery_of
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.background import Pending, shared_loop
@@ -146,9 +146,9 @@ def _wrap_consume(
         self: QueueClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[Message, None, None]:
         pid, self._has_consumed = None, True
-        record_stop_signals()
         while pid != os.getpid():
             pid = os.getpid()
+            sigterm_handler.add_user(self)
             with closing(subscribe(self, *args, **kwargs)) as messages:
                 for message in messages:
                     message._owner, message._loop_span = self, tracing.current_span()
@@ -215,7 +215,10 @@ class Message(Wrapped[client.Message]):
 
     @property
     def lost(self) -> bool:
-        """Whether the lease was lost or the message was removed, so that the job can stop early."""
+        """Whether another consumer may have the message, so that the job should stop.
+
+        See `message_queue.client.Message.lost`.
+        """
         return self._inner.lost
 
     @property
@@ -306,7 +309,11 @@ class QueueClient(Blocking[client.QueueClient]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Validate the arguments now. Each process then opens its own copy of the client.
         super().__init__(partial(copy, client.QueueClient(*args, **kwargs)))
-        install_sigterm_handler()
+        sigterm_handler.add_user(self)  # A thread that consumes later cannot install the handler.
+
+    def __enter__(self) -> Self:
+        sigterm_handler.add_user(self)
+        return super().__enter__()
 
     def __del__(self) -> None:
         # The background loop would keep the connections open forever. The garbage collector may
@@ -314,6 +321,7 @@ class QueueClient(Blocking[client.QueueClient]):
         forking.check()
         if self._client is not None and not sys.is_finalizing():
             Pending(shared_loop(), self._client.close()).start()
+            sigterm_handler.remove_user(self)
 
     def inner(self) -> client.QueueClient:
         """Return the asyncio client, and open a new one if it has been closed."""
@@ -342,6 +350,7 @@ class QueueClient(Blocking[client.QueueClient]):
             submit(inner.close())
         else:
             super().close(within_s)
+            sigterm_handler.remove_user(self)
 
     produce = _wrap_request(client.QueueClient.produce)
     produce_many = _wrap_request(client.QueueClient.produce_many)

@@ -93,10 +93,14 @@ async def run_consumer_examples(runner):
             raise failures.pop()
         processed.append(body)
 
+    async def upload(body):
+        resize(body)
+
     for example in (sequential_example, setup_code + textwrap.indent(concurrent_example, "    ")):
         processed.clear()
         failures.append(ConnectionError("the worker must survive this"))
-        async with runner.background_program(example, resize=resize, asyncio=asyncio):
+        names = {"resize": resize, "upload": upload, "asyncio": asyncio}
+        async with runner.background_program(example, **names):
             await until(
                 lambda: all({"resize": name} in processed for name in pictures),
                 "all messages are processed",

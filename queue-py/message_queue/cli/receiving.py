@@ -21,7 +21,9 @@ from message_queue.cli.program import (
 )
 from message_queue.client import Message, QueueClient, QueueError, Refused
 from message_queue.client._retries import backoff_ms
+from message_queue.client.delivery import Delivery
 from message_queue.client.errors import from_node_error
+from message_queue.client.message import delivery_of
 from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -35,6 +37,11 @@ CHECK_TIMEOUT_S = 4.0
 """How long the check for an empty queue may take. This allows for one failover."""
 FAILOVER_S = 3.0
 """How much longer to wait if a queue has ready messages although none has arrived."""
+MIN_GROUP_LEASE_MS = 2000
+"""The shortest lease of a grouped message, which leaves time to stop its command."""
+STOP_WARNING_SHARE = 0.1
+"""The last part of a grouped message's lease, in which its command is terminated."""
+LOSS_POLL_INTERVAL_S = 0.5
 
 
 class _Inbox:
@@ -234,8 +241,10 @@ def work(
     reason. If COMMAND cannot be started, the message stays in the queue, and the worker's exit code
     is 126 or 127.
 
-    The worker outlasts outages. If it cannot acknowledge a message, it prints a warning, and the
-    message is delivered again.
+    The worker outlasts outages. If it loses a message's lease or cannot acknowledge the message, it
+    prints a warning, and the message may be delivered again. COMMAND is allowed to finish, unless
+    the message has a group. To keep the group's order, such a command receives SIGTERM when a tenth
+    of the lease is left, and SIGKILL just before the lease ends.
 
     A stop signal is forwarded to the running commands. Messages that they do not finish return to
     the queue. Only COMMAND itself receives signals. Its descendants are terminated after it has
@@ -269,6 +278,29 @@ def _describe_exit(code: int) -> str:
     """Describe an exit code, with the signal that a shell reports in this way, if any."""
     names = {subprocesses.EXIT_SIGNAL_BASE + number: number.name for number in signal.Signals}
     return f"exit code {code} ({names[code]})" if code in names else f"exit code {code}"
+
+
+@asynccontextmanager
+async def _guard_lease(delivery: Delivery) -> AsyncIterator[subprocesses.Lease | None]:
+    """Yield the lease that limits a grouped message's command. For others, warn about a loss."""
+    if delivery.fields.group_id is None:
+        watcher = asyncio.create_task(_warn_about_loss(delivery))
+        try:
+            yield None
+        finally:
+            watcher.cancel()
+    else:
+        delivery.visibility_ms = max(delivery.visibility_ms, MIN_GROUP_LEASE_MS)
+        lease_s = delivery.visibility_ms / 1000
+        if delivery.remaining_s < lease_s / 2:  # The next automatic extension could be too late.
+            await delivery.extend(delivery.visibility_ms)
+        yield subprocesses.Lease(lambda: delivery.remaining_s, STOP_WARNING_SHARE * lease_s)
+
+
+async def _warn_about_loss(delivery: Delivery) -> None:
+    while delivery.remaining_s:  # noqa: ASYNC110 - the lease keeper's thread and the clock change it
+        await asyncio.sleep(LOSS_POLL_INTERVAL_S)
+    terminal.echo(f"{delivery.id}: the lease was lost, but the command continues", error=True)
 
 
 class _Worker:
@@ -329,19 +361,27 @@ class _Worker:
             "MESSAGE_ATTEMPT": str(message.attempt),
             "MESSAGE_HEADERS": _headers_variable(message),
         }
+        delivery = delivery_of(message)
         async with message:
             try:
-                exit_code = await self._runner.run(
-                    self._argv, environment, _body_text(message).encode(), check_start=True
-                )
+                async with _guard_lease(delivery) as lease:
+                    stdin = _body_text(message).encode()
+                    exit_code = await self._runner.run(
+                        self._argv, environment, stdin, lease=lease, check_start=True
+                    )
             except subprocesses.CannotStart as error:
                 self.start_failure = error
                 await message.give_back()
                 return
+            except subprocesses.LeaseExpiring:
+                warning = f"{message.id}: stopped the command, because the lease was lost"
+                terminal.echo(warning, error=True)
+                delivery.abandon_in_background("the lease was lost")
+                return
             if not exit_code:
                 return
             # A failure after a stop signal is an interruption, so it does not count as an attempt.
-            if self._runner.last_signal:
+            if self._runner.last_signal and not delivery.is_often_returned:
                 await message.give_back()
                 return
             terminal.echo(

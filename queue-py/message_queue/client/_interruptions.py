@@ -2,12 +2,11 @@
 
 Both can end with `SystemExit` and any exit code, so the client checks where the exception was
 raised. Python runs a signal handler on top of the interrupted code, which puts the handler into the
-traceback. A handler that only sets a flag leaves no such trace, so the client also records whether
-a stop signal has arrived.
+traceback. A handler that only sets a flag leaves no such trace. An exit with code 0, and any exit
+of a worker thread, is therefore presumed to be a shutdown.
 
-Neither check is reliable for a worker thread, because only the main thread can wrap handlers and
-receives `KeyboardInterrupt`. The exit of such a thread is therefore presumed to be a shutdown,
-until the message has returned to its queue too often.
+An interruption does not count as an attempt until the message has had `MAX_UNCOUNTED_DELIVERIES`,
+so a job that always hangs or exits still becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import signal
-from collections.abc import Callable
 from itertools import pairwise
 from threading import Thread, current_thread, main_thread
 from traceback import walk_tb
@@ -29,57 +27,30 @@ _STOP_SIGNALS: Final = frozenset(
 )
 """SIGALRM and gunicorn's SIGABRT are left out, because they end a job that has taken too long."""
 MAX_UNCOUNTED_DELIVERIES: Final = 15
-"""After a message has had this many deliveries that did not count, a thread's exit counts.
+"""After a message has had this many deliveries that did not count, an interruption counts.
 
 Each shutdown also releases the prefetched messages, so the limit exceeds the default `prefetch`.
+The server keeps the count, so the limit also holds if every interruption ends its client.
 """
 
 
-class SignalRecorder:
-    """A signal handler that records the signal, and then calls the application's handler."""
+def is_interruption(error: BaseException, worker: object = None) -> bool:
+    """Return whether an exception means that a job was canceled or that the program shuts down.
 
-    has_received = False  # Shared by all instances, because the handler may uninstall itself.
-
-    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
-        self._handler = handler
-
-    def __call__(self, number: int, frame: FrameType | None) -> None:
-        SignalRecorder.has_received = True
-        self._handler(number, frame)
-
-    def install(self, number: int) -> None:
-        """Install this recorder as the handler of the signal `number`."""
-        signal.signal(number, self)
-        # An event loop's `add_signal_handler` sets SA_RESTART, which `signal.signal` clears. A C
-        # library's blocking call would then fail with EINTR.
-        if getattr(self._handler, "__module__", None) in ("asyncio.unix_events", "uvloop.loop"):
-            signal.siginterrupt(number, False)
-
-
-def is_interruption(error: BaseException) -> bool:
-    """Return whether an exception means that a job was canceled or stopped by a signal."""
+    Args:
+        error: The exception that has ended the job.
+        worker: The task or thread that ran the job.
+    """
     if isinstance(error, Exception):
         return False
     if isinstance(error, BaseExceptionGroup):
-        return any(map(is_interruption, error.exceptions))
+        return any(is_interruption(inner, worker) for inner in error.exceptions)
+    thread = worker if isinstance(worker, Thread) else current_thread()
     return (
         isinstance(error, asyncio.CancelledError | GeneratorExit)
         or type(error).__name__ == "GreenletExit"  # The cancellation of gevent and eventlet.
-        or SignalRecorder.has_received
+        or (isinstance(error, SystemExit) and (error.code in (None, 0) or thread != main_thread()))
         or _is_caused_by_signal(error)
-    )
-
-
-def may_be_shutdown(error: BaseException, worker: object, uncounted_deliveries: int) -> bool:
-    """Return whether to presume that an unrecorded signal has made a worker thread exit.
-
-    The server keeps the count of deliveries, so the limit also holds if every exit ends its client.
-    """
-    thread = worker if isinstance(worker, Thread) else current_thread()
-    return (
-        isinstance(error, SystemExit)
-        and thread is not main_thread()
-        and uncounted_deliveries < MAX_UNCOUNTED_DELIVERIES
     )
 
 

@@ -16,16 +16,21 @@ them.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
 import msgspec
 
+from message_queue.client._interruptions import MAX_UNCOUNTED_DELIVERIES
 from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import RetryMonitor, backoff_ms
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
+
+DRIFT_SHARE = 0.01
+"""The share of a lease by which a loss is reported early, because a node's clock may run faster."""
 
 
 class DeliveryFields(msgspec.Struct, frozen=True):
@@ -44,6 +49,7 @@ class DeliveryFields(msgspec.Struct, frozen=True):
     suspect: bool = False
     topic: str | None = None
     nack_reason: str | None = None
+    group_id: str | None = None
 
 
 delivered_decoder = msgspec.json.Decoder(DeliveryFields)
@@ -144,22 +150,37 @@ class Delivery:
         self.visibility_ms = subscription.visibility_ms
         """The duration of the lease, unless it is extended."""
         self.leased_until_ms = leased_ms + self.visibility_ms
-        """The monotonic time until which the lease is known to be valid."""
+        """The monotonic time until which the delivery or its last automatic extension is valid."""
+        self.extended_until_ms = 0
+        """The monotonic time until which `extend` has extended the lease, or 0.
+
+        Automatic extensions continue meanwhile, to detect a loss, but never shorten the lease.
+        """
+        self.is_started = False
+        """Whether the application has received the message, which is otherwise only prefetched."""
         self.worker: object = None
         """The task or thread that is inside the message's `async with` or `with` block."""
         self.settled = False
         """Whether an ack, nack or release has been started."""
         self.lost = False
-        """Whether the lease was lost."""
+        """Whether the server has rejected the receipt or the client is closed, so acks fail."""
+        self.is_abandoned = False
+        """Whether the client returns the message although its job may still be running."""
+        self.was_seen_lost = False
+        """The value that the application last read from `Message.lost`."""
         self.is_removed = False
         """Whether the message was removed while its lease was valid, for example by a purge."""
         self._subscription = subscription
         self._batch = batch
+        self._extension_ms = 0
+        """The duration of the last successful `extend`."""
         self._is_confirmed = fields.receipt.endswith(".1")
         """True for a first delivery, whose receipt ends with `.1`, or after `begin` succeeded."""
 
     async def extend(self, visibility_ms: int) -> None:
         """Set the remaining duration of the lease. Raise `LeaseLost` if the lease was lost."""
+        until_ms = monotonic_ms() + visibility_ms
+        self._shorten_lease(until_ms)  # The request may take effect without a response.
         reply = await self._request("extend", visibility_ms=visibility_ms)
         if reply.status in (404, 409):
             if not self.settled:
@@ -168,6 +189,30 @@ class Delivery:
                 raise LeaseLost(self.id)
         else:
             check(reply)
+            self.extended_until_ms, self._extension_ms = until_ms, visibility_ms
+            self._shorten_lease(until_ms)  # An automatic extension may have finished meanwhile.
+
+    def _shorten_lease(self, until_ms: int) -> None:
+        self.leased_until_ms = min(self.leased_until_ms, until_ms)
+        self.extended_until_ms = min(self.extended_until_ms, until_ms)
+
+    @property
+    def _expires_ms(self) -> int:
+        return max(self.leased_until_ms, self.extended_until_ms)
+
+    @property
+    def remaining_s(self) -> float:
+        """For how long the job is certain to be the message's only consumer. 0 means a loss.
+
+        After the application has settled the message, the end of the lease is no longer a loss.
+        """
+        if self.lost or self.is_removed or self.is_abandoned:
+            return 0.0
+        until_ms = max(
+            self.leased_until_ms - DRIFT_SHARE * self.visibility_ms,
+            self.extended_until_ms - DRIFT_SHARE * self._extension_ms,
+        )
+        return math.inf if self.settled else max(0, until_ms - monotonic_ms()) / 1000
 
     def on_receipt_rejected(self, reply: Reply) -> None:
         """Set `is_removed` or `lost`, after a 404 or 409 for an extension, a nack or a release.
@@ -179,7 +224,7 @@ class Delivery:
         is_gone = reply.status == 404 or (
             reply.body.get("error") == "Message is being settled" and "detail" not in reply.body
         )
-        if is_gone and (self.is_removed or monotonic_ms() < self.leased_until_ms):
+        if is_gone and (self.is_removed or monotonic_ms() < self._expires_ms):
             self.is_removed = True
         else:
             self.lost = True
@@ -190,10 +235,10 @@ class Delivery:
         return backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
 
     @property
-    def uncounted_deliveries(self) -> int:
-        """The number of earlier deliveries that did not count as an attempt."""
-        # A receipt ends with the number of all deliveries.
-        return int(self.fields.receipt.rpartition(".")[2]) - self.fields.attempt
+    def is_often_returned(self) -> bool:
+        """Whether so many deliveries have not counted that an interruption counts as an attempt."""
+        deliveries = int(self.fields.receipt.rpartition(".")[2])  # A receipt ends with this number.
+        return deliveries - self.fields.attempt >= MAX_UNCOUNTED_DELIVERIES
 
     @property
     def can_start(self) -> bool:
@@ -228,7 +273,7 @@ class Delivery:
         """
         self.receipt = raw.receipt
         self.visibility_ms = visibility_ms
-        self.leased_until_ms = leased_ms + visibility_ms
+        self.leased_until_ms, self.extended_until_ms = leased_ms + visibility_ms, 0
         self._batch = None
         self.lost = self.is_removed = False
 
@@ -237,9 +282,22 @@ class Delivery:
         self._mark_settled()
         self.session.settle_in_background(op, self, **fields)
 
-    def fail_in_background(self, reason: str) -> None:
-        """Nack the message with its retry delay, without waiting for the response."""
-        self.settle_in_background("nack", delay_ms=self.retry_delay_ms, **reason_fields(reason))
+    def abandon(self, reason: str, *, has_failed: bool = False) -> tuple[str, dict[str, Any]]:
+        """Report a loss to a job that may still be running, before its message is returned.
+
+        Returns:
+            The operation that returns the message, and its fields. This is a nack with `reason` if
+            the delivery counts as an attempt, and otherwise a release.
+        """
+        self.is_abandoned = True
+        if has_failed or (self.is_started and self.is_often_returned):
+            return "nack", {"delay_ms": self.retry_delay_ms, **reason_fields(reason)}
+        return "release", {}
+
+    def abandon_in_background(self, reason: str, *, has_failed: bool = False) -> None:
+        """Call `abandon`, and return the message without waiting for the response."""
+        op, fields = self.abandon(reason, has_failed=has_failed)
+        self.settle_in_background(op, **fields)
 
     async def _request(self, op: str, **fields: Any) -> Reply:
         item = {"op": op, "message_id": self.id, "receipt": self.receipt, **fields}
@@ -257,7 +315,7 @@ class Delivery:
         if op != "ack":  # From now on, treat a redelivery as a new message.
             self.session.held.pop(self.id, None)
         try:
-            if op == "ack" and monotonic_ms() > self.leased_until_ms and not self.is_removed:
+            if op == "ack" and monotonic_ms() > self._expires_ms and not self.is_removed:
                 # Confirm the lease first. An ack would succeed even if another consumer had
                 # processed the message in the meantime.
                 await self.begin()

@@ -8,10 +8,11 @@ application's event loop:
   period.
 
 * If a task is canceled, the loop is closed, the process exits or SIGTERM arrives, the thread
-  returns the messages to the queue immediately. In the last three cases, it also revokes the
-  deliveries that the client has not read yet.
+  returns the messages to the queue immediately. Their `lost` becomes true first, because their jobs
+  may still be running. In the last three cases, the thread also revokes the deliveries that the
+  client has not read yet.
 
-* If the whole process is suspended, hangs or is killed, the leases expire and other consumers
+* If the whole process is suspended, cut off or killed, the leases expire and other consumers
   receive the messages.
 """
 
@@ -19,9 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import inspect
 import logging
-import signal
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
@@ -29,7 +28,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
-from message_queue.client._interruptions import SignalRecorder
+from message_queue.client._sigterm import SigtermHandler
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import QueueError
@@ -53,11 +52,6 @@ SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be released at shutdown."""
 _EXIT_POLL_INTERVAL_S = 0.005
-_OTHER_SHUTDOWN_SIGNALS = tuple(
-    number
-    for number in signal.Signals
-    if number.name in ("SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")
-)
 
 
 @dataclass(slots=True, eq=False)
@@ -128,8 +122,7 @@ class LeaseKeeper:
         """Start the task. Its thread is a daemon thread, so it does not keep the process alive."""
         _active_keepers.add(self)
         Pending(shared_loop(), self.run()).start()
-        install_sigterm_handler()
-        record_stop_signals()
+        sigterm_handler.add_user(self)
 
     def expect_lease(self, visibility_ms: int) -> None:
         """Poll often enough to extend leases that last `visibility_ms`."""
@@ -151,7 +144,10 @@ class LeaseKeeper:
         """
         self._closed = True
         self._request_stop()
-        await self._ended
+        try:
+            await self._ended
+        finally:
+            sigterm_handler.remove_user(self)
 
     def _request_stop(self) -> None:
         self._stopping = True
@@ -199,7 +195,8 @@ class LeaseKeeper:
                     self._spawn(self._send(SETTLE_TIMEOUT_S, consumer.partition, item))
             for message in list(self._held.values()):
                 if not message.settled:
-                    self.settle("release", message.partition, message.id, message.receipt)
+                    op, fields = message.abandon("the worker stopped during the job")
+                    self.settle(op, message.partition, message.id, message.receipt, **fields)
             self._settle_all()
             if self._tasks:
                 await asyncio.wait(self._tasks, timeout=SHUTDOWN_TIMEOUT_S)
@@ -250,18 +247,20 @@ class LeaseKeeper:
     async def _extend(self, message: Delivery) -> None:
         """Extend one lease, or record that the server has rejected its receipt."""
         receipt, visibility_ms = message.receipt, message.visibility_ms
-        requested_ms = monotonic_ms()
+        requested_ms, extended_until_ms = monotonic_ms(), message.extended_until_ms
         item = {
             "op": "extend",
             "message_id": message.id,
             "receipt": receipt,
-            "visibility_ms": visibility_ms,
+            "visibility_ms": max(visibility_ms, extended_until_ms - requested_ms),
         }
         try:
             reply = await self._send(visibility_ms / 1000, message.partition, item)
         finally:
             self._extending.discard(message)
-        if reply.status == 200:
+        # If the job has extended the lease meanwhile, either request may have been applied last.
+        # The extension then remains due, and the next one restores a known duration.
+        if reply.status == 200 and message.extended_until_ms == extended_until_ms:
             message.leased_until_ms = requested_ms + visibility_ms
         elif reply.status in (404, 409) and message.receipt == receipt and not message.settled:
             message.on_receipt_rejected(reply)
@@ -287,35 +286,4 @@ class LeaseKeeper:
 _active_keepers: set[LeaseKeeper] = set()
 atexit.register(LeaseKeeper.stop_all)
 forking.after_fork(_active_keepers.clear)
-
-
-def install_sigterm_handler() -> None:
-    """Arrange for held messages to be released when SIGTERM terminates the process.
-
-    This does nothing if the application has its own handler, or outside the main thread.
-    """
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        with suppress(ValueError):  # Raised outside the main thread.
-            signal.signal(signal.SIGTERM, _on_sigterm)
-
-
-def record_stop_signals() -> None:
-    """Wrap the application's handlers of the shutdown signals, if called in the main thread."""
-    with suppress(ValueError):  # Raised outside the main thread.
-        handler = signal.getsignal(signal.SIGTERM)
-        # gevent can replace `_on_sigterm` with a handler in C, which `getsignal` does not report.
-        if callable(handler) and handler is not _on_sigterm and type(handler) is not SignalRecorder:
-            SignalRecorder(handler).install(signal.SIGTERM)
-        for number in _OTHER_SHUTDOWN_SIGNALS:
-            handler = signal.getsignal(number)
-            # This excludes Ctrl-C's default handler, and that of `asyncio.run`, which compares by
-            # identity.
-            if inspect.isfunction(handler) or inspect.ismethod(handler):
-                SignalRecorder(handler).install(number)
-
-
-def _on_sigterm(signal_number: int, _: object) -> None:
-    """Release all held messages, then let the signal terminate the process as usual."""
-    LeaseKeeper.stop_all()
-    signal.signal(signal_number, signal.SIG_DFL)
-    signal.raise_signal(signal_number)
+sigterm_handler = SigtermHandler(LeaseKeeper.stop_all)

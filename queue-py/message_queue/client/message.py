@@ -11,10 +11,10 @@ from typing import Any, Self
 import msgspec
 
 from message_queue.client import tracing
-from message_queue.client._interruptions import is_interruption, may_be_shutdown
+from message_queue.client._interruptions import is_interruption
 from message_queue.client._reasons import describe_failure, reason_fields
 from message_queue.client.delivery import Delivery
-from message_queue.client.errors import QueueError
+from message_queue.client.errors import LeaseLost, QueueError
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
 from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
@@ -33,26 +33,21 @@ class Message(AsyncOnly):
     reason. The exception's text is not sent, because it can contain secrets.
 
     If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
-    message returns to the queue without counting as a failed attempt. A `sys.exit` in the job
-    itself counts as a failure. So does an exit from a handler of SIGALRM or SIGABRT, because those
-    signals enforce time limits. If the same client cancels the same message a second time, that
-    attempt also counts.
+    message returns to the queue without counting as a failed attempt. The same applies to
+    `sys.exit()` with the code 0, and to any `sys.exit` outside the main thread. A nonzero exit of a
+    job in the main thread counts as a failure. So does a nonzero exit from a handler of SIGALRM or
+    SIGABRT, because those signals enforce time limits.
+
+    An interruption does count if the same client cancels the same message a second time, or if the
+    message has already had 15 deliveries that did not count. A job that always hangs or exits
+    therefore still becomes a dead letter.
 
     If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
     job's child tasks in a `TaskGroup`, which raises their exit inside the block. With `gather`, the
-    exit can look like a shutdown, so the message would be retried forever.
+    exit looks like a shutdown.
 
     A crash during the first delivery does not count as an attempt, because the server cannot know
     which prefetched message caused it.
-
-    A handler of SIGTERM, SIGINT, SIGHUP, SIGQUIT or SIGBREAK may set a flag that makes the job
-    exit. That exit is not counted if the main thread installed the handler and then called
-    `consume`, which wraps those handlers to record the signal. `signal.getsignal` then returns the
-    wrapper, and a handler that C code has put on top, as `faulthandler.register` does, is replaced.
-
-    In other threads, the client cannot detect a signal, so `sys.exit` is treated like a
-    cancellation. It counts once the message has had 15 deliveries that did not count, so a job
-    that always exits still becomes a dead letter.
 
     An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
     current span already belongs to that trace, it remains the parent. If you start a span between
@@ -98,12 +93,27 @@ class Message(AsyncOnly):
 
     @property
     def lost(self) -> bool:
-        """Whether this client no longer holds the message, so that the job can stop early.
+        """Whether another consumer may have the message, so that the job should stop.
 
-        If the lease was lost, another consumer may process the message too. If the message was
-        removed instead, for example by a purge, settling or extending it raises no error.
+        This is true in each of these cases:
+
+        * The lease has run out on this client's clock, for example during a long outage. It becomes
+          false again if the cluster then extends the lease or delivers the message to this client.
+        * The cluster has rejected an extension or an ack.
+        * The client returns the message although a thread or a subprocess may still work on it.
+          That happens when the block is canceled, interrupted or ended by a `TimeoutError`, and
+          when the client, its event loop or the program ends.
+        * The message was removed, for example by a purge. Settling or extending it then raises no
+          error.
+
+        If the last value that the job has read is true, the job may have stopped early. The end of
+        the block then returns the message and raises `LeaseLost`, instead of acking it. If the job
+        has finished nevertheless, call `ack`, which succeeds if the cluster still accepts it.
+
+        A forked child does not see its parent's extensions, so there the lease always runs out.
         """
-        return self._delivery.lost or self._delivery.is_removed
+        self._delivery.was_seen_lost = is_lost = not self._delivery.remaining_s
+        return is_lost
 
     @property
     def topic(self) -> str | None:
@@ -264,14 +274,18 @@ class Message(AsyncOnly):
         if self.settled or delivery.session.is_inherited:
             return
         if error is None:
+            if delivery.was_seen_lost and not delivery.is_removed:
+                # The job may have stopped early, so an ack could remove an unprocessed message.
+                delivery.abandon_in_background("the lease was lost")
+                raise LeaseLost(self.id)
             await self.ack()
-        elif is_interruption(error) or may_be_shutdown(
-            error, worker, delivery.uncounted_deliveries
-        ):
+        elif is_interruption(error, worker):
             delivery.session.handle_cancellation(delivery, describe_failure(error))
         elif not isinstance(error, Exception):  # An outage must not hold up the program's exit.
-            delivery.fail_in_background(describe_failure(error))
+            delivery.abandon_in_background(describe_failure(error), has_failed=True)
         else:
+            # A timeout ends only the wait for a thread or a subprocess, and not its work.
+            delivery.is_abandoned |= isinstance(error, TimeoutError)
             now_s = asyncio.get_running_loop().time()
             delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:

@@ -215,6 +215,7 @@ class Session:
 
     def mark_started(self, delivery: Delivery) -> None:
         """Record that the application has started to process a message."""
+        delivery.is_started = True
         self._in_progress.add(delivery)
         if delivery.fields.suspect:
             self.suspect = delivery
@@ -238,18 +239,15 @@ class Session:
     def handle_cancellation(self, delivery: Delivery, reason: str = "") -> None:
         """Give a message back to its queue after its processing was canceled.
 
-        The first cancellation does not count as an attempt, because the application is probably
-        shutting down. A second one in the same client does count, because it suggests that this
-        message takes too long.
+        The first cancellation normally does not count as an attempt, because the application is
+        probably shutting down. A second one in the same client does count, because it suggests that
+        this message takes too long.
         """
         canceled_before = delivery.id in self._interrupted
         if len(self._interrupted) == MAX_INTERRUPTED_IDS:
             self._interrupted.clear()
         self._interrupted.add(delivery.id)
-        if canceled_before:
-            delivery.fail_in_background(reason)
-        else:
-            delivery.settle_in_background("release")
+        delivery.abandon_in_background(reason, has_failed=canceled_before)
 
     async def wait_until_idle(self, within_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""

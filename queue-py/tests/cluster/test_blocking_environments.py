@@ -265,6 +265,73 @@ for message in client.consume(queue):
         assert stopping.wait(60)
     break
 """
+OWN_HANDLERS = """
+numbers = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
+def handler(*_):
+    pass
+for number in numbers:
+    signal.signal(number, handler)
+client.produce(queue, 0)
+next(client.consume(queue)).ack()
+client.close()
+assert {signal.getsignal(number) for number in numbers} == {handler}
+"""
+CHAINED_HANDLER = """
+def save_state(*arguments):
+    previous(*arguments)
+    sys.exit(0)
+
+previous = signal.signal(signal.SIGTERM, save_state)
+signal.raise_signal(signal.SIGTERM)
+"""
+C_HANDLER = """
+import faulthandler
+{}
+faulthandler.register(signal.SIGTERM, file=open(os.devnull, "w"))
+client.produce(queue, 0)
+next(client.consume(queue)).ack()
+client.close()
+signal.raise_signal(signal.SIGTERM)
+"""
+LAST_CLOSE = """
+import asyncio, message_queue
+is_default = lambda: signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+async def main():
+    async with message_queue.QueueClient(url) as async_client:
+        await async_client.produce(queue, 0)
+        await (await anext(async_client.consume(queue))).ack()
+        client.close()
+        assert not is_default()
+
+with QueueClient(url) as other:
+    other.produce(queue, 0)
+    next(other.consume(queue)).ack()
+assert not is_default()
+asyncio.run(main())
+assert is_default()
+with client:
+    assert not is_default()
+assert is_default()
+QueueClient(url).produce(queue, 0)
+assert is_default()
+"""
+POOL_IN_A_C_CALL = """
+import hashlib, multiprocessing
+client.produce(queue, 0)
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    assert pool.apply(signal.getsignal, (signal.SIGTERM,)) == signal.SIG_DFL
+    pool.apply_async(hashlib.pbkdf2_hmac, ("sha256", b"", b"", 2**30)).wait(0.1)
+"""
+SIGNAL_HANDLERS = {
+    "own": OWN_HANDLERS,
+    "chained": CHAINED_HANDLER,
+    "c-before": C_HANDLER.format("client.close()"),
+    "c-after": C_HANDLER.format(""),
+    "last-close": LAST_CLOSE,
+    "pool": POOL_IN_A_C_CALL,
+}
+"""Programs that exit with 0 only if SIGTERM behaves as it would without a client."""
 SIGTERM_FROM_OUTSIDE = "os.system(f'(sleep 0.1; kill {os.getpid()}) &')"
 EXITS = {
     "job": (BLOCKING_JOB.format("sys.exit(1)"), "", 2),
@@ -274,18 +341,15 @@ EXITS = {
         for library, patch in MONKEY_PATCHES.items()
     },
     **{
-        name: (program.replace("lambda *_: sys.exit(1)", "lambda *_: None").format(job), "", 1)
-        for name, program in (("flag", BLOCKING_JOB), ("async-flag", ASYNCIO_JOB))
-        for job in ["signal.raise_signal(signal.SIGTERM); sys.exit(1)"]
-    },
-    **{
-        f"{name.lower()}-flag": (
-            f"signal.signal(signal.{name}, lambda *_: None)"
-            + BLOCKING_JOB.format(f"signal.raise_signal(signal.{name}); sys.exit(1)"),
+        f"{name}-{code}": (
+            program.replace("lambda *_: sys.exit(1)", "lambda *_: None").format(
+                f"signal.raise_signal(signal.SIGTERM); sys.exit({code})"
+            ),
             "",
-            1,
+            1 + code,
         )
-        for name in ("SIGINT", "SIGHUP")
+        for name, program in (("flag", BLOCKING_JOB), ("async-flag", ASYNCIO_JOB))
+        for code in (0, 1)
     },
     "thread-sigterm": (THREAD_JOB.format("SIGTERM"), "", 1),
     "thread-ctrl-c": (THREAD_JOB.format("SIGINT"), "", 1),
@@ -379,11 +443,11 @@ async def test_garbage_collected_client_closes_its_connections(cluster: Cluster)
 
 
 @pytest.mark.parametrize("queue", EXITS)
-async def test_exit_counts_as_an_attempt_unless_a_signal_caused_it(
+async def test_exit_counts_as_an_attempt_unless_it_is_a_shutdown(
     cluster: Cluster, queue: str
 ) -> None:
     program, patch, next_attempt = EXITS[queue]
-    assert await run(cluster, queue, program, patch) == 1
+    assert await run(cluster, queue, program, patch) == (0 if queue.endswith("-0") else 1)
     async with cluster.client(0) as client:
         messages = (await get(client, f"/consume?queue={queue}&max=2")).json["messages"]
     assert [message["attempt"] for message in messages] == [next_attempt, 1]
@@ -396,3 +460,8 @@ async def test_job_that_always_ends_its_thread_becomes_a_dead_letter(cluster: Cl
 async def test_consume_keeps_a_signal_handler_of_gevent(cluster: Cluster) -> None:
     assert await run(cluster, "graceful", GEVENT_HANDLER) == 0
     assert await counts(cluster, "graceful") == (0, 0)
+
+
+@pytest.mark.parametrize("queue", SIGNAL_HANDLERS)
+async def test_client_leaves_the_signal_handlers_alone(cluster: Cluster, queue: str) -> None:
+    assert await run(cluster, queue, SIGNAL_HANDLERS[queue]) == 0

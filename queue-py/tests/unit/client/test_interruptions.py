@@ -5,11 +5,9 @@ from __future__ import annotations
 import argparse
 import asyncio
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -74,9 +72,14 @@ def test_exit_after_a_stop_signal_is_an_interruption(handler: Any) -> None:
     assert is_interrupted(job, handler)
 
 
-@pytest.mark.parametrize("code", [None, 0, 1, 15, 130, 143, "text"])
+@pytest.mark.parametrize("code", [1, 15, 130, 143, "text"])
 def test_exit_of_the_job_is_a_failure(code: object) -> None:
     assert not is_interrupted(partial(exit_with, code), restore_and_exit)
+
+
+@pytest.mark.parametrize("code", [None, 0])
+def test_successful_exit_is_a_shutdown(code: object) -> None:
+    assert is_interrupted(partial(exit_with, code), restore_and_exit)
 
 
 def test_usage_error_is_a_failure() -> None:
@@ -92,39 +95,6 @@ def test_other_base_exceptions() -> None:
     assert is_interruption(BaseExceptionGroup("", [KeyboardInterrupt()]))
     assert not is_interruption(BaseExceptionGroup("", [SystemExit(1)]))
     assert not is_interruption(BaseException("such as a panic in a Rust extension"))
-
-
-SIGNALS_DURING_A_READ_IN_C = """
-import asyncio, ctypes, importlib, os, signal, sys, threading, time
-from message_queue.client._interruptions import SignalRecorder
-from message_queue.client.leases import record_stop_signals
-
-def send_signals_and_data(writer):
-    for _ in range(50):
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
-        time.sleep(0.002)
-    os.write(writer, b"x")
-
-async def main():
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: None)
-    record_stop_signals()
-    reader, writer = os.pipe()
-    sender = threading.Thread(target=send_signals_and_data, args=(writer,))
-    sender.start()
-    size = ctypes.CDLL(None).read(reader, ctypes.create_string_buffer(1), 1)
-    sender.join()
-    assert size == 1 and SignalRecorder.has_received
-
-importlib.import_module(sys.argv[1]).run(main())
-"""
-
-
-@pytest.mark.full
-@pytest.mark.skipif(sys.platform == "win32", reason="requires add_signal_handler")
-@pytest.mark.parametrize("loop_module", ["asyncio", "uvloop"])
-def test_wrapped_handler_of_an_event_loop_still_restarts_system_calls(loop_module: str) -> None:
-    command = [sys.executable, "-c", SIGNALS_DURING_A_READ_IN_C, loop_module]
-    subprocess.run(command, cwd=Path(__file__).resolve().parents[3], check=True, timeout=60)
 
 
 def test_retry_delay_doubles_up_to_one_hour() -> None:
