@@ -320,6 +320,7 @@ class RequestVote(Struct, frozen=True, array_like=True, tag=5):
     # The candidate's latest heartbeat round. A vote also grants a lease, and a delayed heartbeat
     # from this round or an earlier one must not end that lease.
     beat: Count
+    leases_epoch: Count = 0  # The epoch of the candidate's consumer leases, or 0 if it has none.
 
 
 class Vote(Struct, frozen=True, array_like=True, tag=6):
@@ -333,6 +334,9 @@ class Vote(Struct, frozen=True, array_like=True, tag=6):
     status: ReplicaStatus
     summary: Summary
     withdrawn: Chunks = ()  # `PartitionState.withdrawn`.
+    # The epoch and the payload of the voter's `ConsumerLeases`, if the candidate's are older. A
+    # candidate that has restarted has none. Releases up to 0.7.0 omit this field.
+    leases: tuple[Count, bytes] | None = None
 
 
 class Refusal(Struct, frozen=True, array_like=True, tag=7):

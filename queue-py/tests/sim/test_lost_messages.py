@@ -192,3 +192,24 @@ def test_job_that_always_hangs_becomes_a_dead_letter(tmp_path, ending):
         assert await world.attempts("jobs") == {1: 1, 2: 1}  # These were only prefetched.
 
     simulate(1, tmp_path, scenario)
+
+
+@pytest.mark.parametrize("other_node", ["running", "stopped"])
+@pytest.mark.parametrize("downtime_s", [0, 0.3, 1])
+def test_owner_that_restarts_after_a_crash_keeps_the_leases(tmp_path, downtime_s, other_node):
+    async def scenario(world):
+        queues = [f"jobs{n}" for n in range(12)]
+        await world.sleep(5)
+        for queue in queues:
+            await world.produce(queue, 1)
+            assert await world.request("GET", f"/consume?queue={queue}&visibility_ms=600000")
+        await world.sleep(1)
+        if other_node == "stopped":
+            await world.stop(world.machines[2])
+        world.machines[0].kill()
+        await world.sleep(downtime_s)
+        world.machines[0].start()
+        await world.sleep(8)
+        assert [await world.counts(queue) for queue in queues] == [(0, 1, 0)] * len(queues)
+
+    simulate(1, tmp_path, scenario, initial_nodes=3)

@@ -114,6 +114,7 @@ class Election:
         target: tuple[int, ...] = (),
         *,
         eager: bool = False,
+        leases_epoch: int = 0,
     ) -> None:
         """Prepare an election.
 
@@ -124,6 +125,7 @@ class Election:
             target: The replicas to move the partition to. Empty keeps the current ones.
             eager: Retry rejected pre-votes quickly, because the previous leader chose this node or
                 the whole cluster is starting.
+            leases_epoch: The epoch of this node's consumer leases. Voters send it later ones.
         """
         self.phase = Phase.PRE_VOTE
         """The current stage. It only moves forward, and can become LOST from any stage."""
@@ -145,6 +147,7 @@ class Election:
         self._target = target
         """The replicas to move the partition to. It is empty if this election moves nothing."""
         self._eager = eager
+        self._leases_epoch = leases_epoch
         self._latest_seal_epoch = 0
         """The epoch of the latest seal that any node has reported, or 0. It determines `quorum`."""
         self._pre_vote_sent: set[int] = set()
@@ -289,7 +292,9 @@ class Election:
     def _request_vote(self, peer: int) -> None:
         step, state = self._step, self._state
         ring = step.placement.version(state)
-        request = RequestVote(state.partition, self.epoch, ring, self._unanimous, step.beat)
+        request = RequestVote(
+            state.partition, self.epoch, ring, self._unanimous, step.beat, self._leases_epoch
+        )
         step.send(peer, request)
 
     def on_own_vote(self, epoch: int) -> None:

@@ -125,9 +125,9 @@ class Replica:
         self.seen_epoch = 0
         """The highest epoch that any node is known to have. A candidate must exceed it."""
         self.consumer_leases = b""
-        """The encoded consumer leases that were last received from a leader."""
+        """The encoded consumer leases that were last received from a leader or with a vote."""
         self.consumer_leases_epoch = 0
-        """The epoch of the leader that sent `consumer_leases`, or 0. It never decreases."""
+        """The epoch of the leader that shared `consumer_leases`, or 0. It never decreases."""
         self._is_successor = False
         """Whether the previous leader chose this node as its successor."""
         self._target: tuple[int, ...] = ()
@@ -266,8 +266,14 @@ class Replica:
             self.unanimous_vote_epoch = message.epoch
         self.grant_lease(message.epoch, message.beat)
         self.reset_election_timer()
+        has_later_leases = self.consumer_leases_epoch > message.leases_epoch
         vote = Vote(
-            state.partition, message.epoch, state.status, state.summary(), state.withdrawn.chunks()
+            state.partition,
+            message.epoch,
+            state.status,
+            state.summary(),
+            state.withdrawn.chunks(),
+            (self.consumer_leases_epoch, self.consumer_leases) if has_later_leases else None,
         )
         step.defer(DeferredReply(sender, vote))
         self.abandon_old_epochs()
@@ -434,7 +440,14 @@ class Replica:
             return
         self.catch_up = None
         eager = successor or step.now_ms - step.started_ms < STARTUP_PHASE_MS
-        self.election = Election(step, self.state, self.seen_epoch, target, eager=eager)
+        self.election = Election(
+            step,
+            self.state,
+            self.seen_epoch,
+            target,
+            eager=eager,
+            leases_epoch=self.consumer_leases_epoch,
+        )
         self.election.begin()
         self._check_election()
 
@@ -485,6 +498,8 @@ class Replica:
     def on_vote(self, sender: int, message: Vote) -> None:
         """Pass a vote to the current election."""
         if self.election is not None:
+            if message.leases is not None:
+                self.on_consumer_leases(*message.leases)
             self.election.on_vote(sender, message)
             self._check_election()
 
