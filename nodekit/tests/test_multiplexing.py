@@ -244,31 +244,30 @@ async def test_closed_client_completes_the_requests_in_flight_and_disconnects():
         await wait_until(lambda: not pair.server.transports)
 
 
-@pytest.mark.parametrize(
-    ("is_confirmed", "error", "undo_count"),
-    [
-        (False, TimeoutError(errno.ETIMEDOUT, "timed out"), 1),
-        (False, ConnectionResetError(errno.ECONNRESET, "reset"), 0),
-        (True, TimeoutError(errno.ETIMEDOUT, "timed out"), 0),
-    ],
-)
-async def test_only_an_unconfirmed_response_to_an_unreachable_client_is_undone(
-    is_confirmed, error, undo_count
-):
+async def test_connection_that_times_out_does_not_disconnect_an_answered_request():
     async with connected() as pair:
         task, request = await pair.start_waiting()
-        undone = []
-        request.on_undelivered = lambda: undone.append(True)
         request.respond(b"1")
-        if is_confirmed:
-            await task
-            await pair.get("/read?key=a")
         (connection,) = pair.connections
         transport = connection.transport
-        connection.connection_lost(error)
+        connection.connection_lost(TimeoutError(errno.ETIMEDOUT, "timed out"))
         transport.close()
-        await task
-        assert len(undone) == undo_count
+        assert (await task).body == b"1"
+        assert pair.node.disconnected == []
+
+
+async def test_client_confirms_the_responses_that_an_earlier_node_lists(monkeypatch):
+    async with connected() as pair:
+        task, _ = await pair.start_waiting()
+        (connection,) = pair.connections
+        (number,) = connection._in_flight
+        finished = []
+        monkeypatch.setattr(connection, "_finish_request", finished.append)
+        response = (number, 200, (), "application/json", b"1")
+        connection.transport.write(encode_frame(NodeFrame(SERVICE, [response], [number], False)))
+        assert (await task).body == b"1"
+        await wait_until(lambda: finished == [number])
+        connection.abort()
 
 
 async def test_client_stays_on_plain_connections_if_the_server_rejects_the_preface():

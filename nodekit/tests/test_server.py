@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import itertools
 import ssl
-from collections.abc import Callable
 
 import aiohttp
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from nodekit.http.application import Api
 from nodekit.http.chunking import LARGE_BYTES
-from nodekit.http.request import Request
-from nodekit.http.routes import Route
 from nodekit.http.server import (
     HEAD_TIMEOUT_S,
     IDLE_TIMEOUT_S,
@@ -25,8 +20,7 @@ from nodekit.http.server import (
     Connection,
     HttpServer,
 )
-from nodekit.http.unconfirmed_responses import UnconfirmedResponses
-from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, wait_until
+from nodekit.tests.support import FakeNode, normalize, send_raw, serving, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -406,43 +400,3 @@ async def test_bytearray_input_from_windows_loop_is_accepted() -> None:
         connection.data_received(bytearray(get(b"/read?key=a")))  # type: ignore[arg-type]
         connection.data_received(bytearray(get(b"/aiohttp")))  # type: ignore[arg-type]
         writer.close()
-
-
-# An unknown header forces the aiohttp path.
-@pytest.mark.parametrize("extra_header", [b"", b"X-Other: 1\r\n"])
-@pytest.mark.parametrize(
-    ("error", "undo_count"),
-    [
-        (TimeoutError(errno.ETIMEDOUT, "timed out"), 1),
-        (OSError(errno.EHOSTUNREACH, "no route"), 1),
-        (ConnectionResetError(errno.ECONNRESET, "reset"), 0),
-        (None, 0),
-    ],
-)
-async def test_on_undelivered_runs_only_if_client_is_unreachable(
-    extra_header: bytes, error: OSError | None, undo_count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    undo: list[str] = []
-
-    def grant(request: Request) -> None:
-        request.on_undelivered = lambda: undo.append("grant")
-        request.respond(b"{}")
-
-    lose_connection: list[Callable[[], None]] = []
-    original_track = UnconfirmedResponses.track
-
-    def recording_track(
-        self: UnconfirmedResponses, transport: asyncio.BaseTransport, undo: Callable[[], object]
-    ) -> None:
-        original_track(self, transport, undo)
-        lose_connection.append(lambda: self.connection_lost(transport, error))
-
-    monkeypatch.setattr(UnconfirmedResponses, "track", recording_track)
-    raw_request = b"GET /grant HTTP/1.1\r\n" + HOST + extra_header + b"\r\n"
-    async with serving(Api("node", (Route("GET", "/grant", grant, ""),), Counters())) as (_, port):
-        await send_raw(port, raw_request, end=b"{}")
-        lose_connection[0]()
-        assert len(undo) == undo_count
-        await send_raw(port, raw_request, FINAL_REQUEST)  # A further request confirms the delivery.
-        lose_connection[1]()
-        assert len(undo) == undo_count

@@ -30,7 +30,7 @@ class Metrics:
     timeouts: int = 0
     deadlocks: int = 0
     leases_expired: int = 0
-    grants_reaped: int = 0  # Grants that were revoked because they never reached their client.
+    grants_reaped: int = 0  # Grants that were revoked because they were never sent to their client.
     elections_won: int = 0
     leaderships_lost: int = 0
     snapshots: int = 0

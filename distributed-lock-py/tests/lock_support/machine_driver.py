@@ -106,7 +106,7 @@ class MachineDriver:
         return self.apply(Cancel(ticket))[0]
 
     def report_undelivered(self, grant: Acquired) -> Any:
-        """Report that the response with `grant` never reached its client."""
+        """Report that the response with `grant` was never sent."""
         tokens = {granted.lock_name: granted.fencing_token for granted in grant.locks}
         return self.apply(Undelivered(grant.client_id, tokens))[0]
 

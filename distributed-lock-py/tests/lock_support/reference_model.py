@@ -551,7 +551,7 @@ class ReferenceModel:
     # Disconnections, leader changes and time
 
     def undelivered(self, client: str, locks: list[str]) -> None:
-        """Record a lost grant response. Start the grace period if no delivery remains."""
+        """Record an unsent grant response. Start the grace period if no delivery remains."""
         for lock in locks:
             hold = self.find_holding(lock, client)
             if hold is not None and hold.deliveries:

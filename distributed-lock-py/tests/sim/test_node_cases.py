@@ -152,25 +152,23 @@ async def test_waiter_that_does_not_retry_leaves_ten_seconds_after_a_failover(se
     assert 10 < await time_until(service, lambda: not service.waiters("a")) < 10.1
 
 
-@pytest.mark.parametrize(("error", "is_reclaimed"), [("ETIMEDOUT", True), ("ECONNRESET", False)])
+# An unknown header makes aiohttp serve the request, instead of the fast path.
+@pytest.mark.parametrize("headers", [{}, {"X-Other": "1"}], ids=["fast path", "aiohttp"])
+@pytest.mark.parametrize("error", ["ETIMEDOUT", "EHOSTUNREACH", "ECONNRESET"])
 @simulated()
-async def test_grant_is_reclaimed_only_if_it_cannot_have_arrived(service, error, is_reclaimed):
+async def test_sent_grant_lasts_for_its_lease_whatever_ends_its_connection(service, error, headers):
     net = service.loop.net
     await service.cluster.call("/acquire", lock("ann"))
-    session = aiohttp.ClientSession(service.cluster.url(service.leader))
-    waiter = asyncio.ensure_future(session.post("/acquire", json=lock("bob", wait_ms=LONG_MS)))
-    await asyncio.sleep(0.1)
-    (connection,) = (each for each in net.connections if each.address[1] == HTTP_PORT)
-    connection.client.pause_reading()
-    await service.cluster.call("/release", lock("ann"))
-    await asyncio.sleep(4)
-    connection.server.mark_lost(OSError(getattr(errno, error), error))
-    await asyncio.sleep(9.99)
-    assert service.holders("a") == ["bob"]
-    await asyncio.sleep(0.03)
-    assert service.holders("a") == ([] if is_reclaimed else ["bob"])
-    waiter.cancel()
-    await session.close()
+    async with aiohttp.ClientSession(service.cluster.url(service.leader)) as session:
+        request = lock("bob", wait_ms=LONG_MS, ttl_ms=60_000)
+        waiter = asyncio.ensure_future(session.post("/acquire", json=request, headers=headers))
+        await asyncio.sleep(0.1)
+        (connection,) = (each for each in net.connections if each.address[1] == HTTP_PORT)
+        await service.cluster.call("/release", lock("ann"))
+        assert (await (await waiter).json())["status"] == "acquired"
+        await asyncio.sleep(4)
+        connection.server.mark_lost(OSError(getattr(errno, error), error))
+        assert 55.98 < await time_until(service, lambda: not service.holders("a")) < 56.02
 
 
 @simulated()

@@ -60,7 +60,7 @@ from lock_manager.core.locks.commands import (
     Withdraw,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.replies import Acquired, Reply
+from lock_manager.core.locks.replies import Reply
 from lock_manager.core.locks.views import holders_view
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.config.settings import node_name
@@ -128,11 +128,6 @@ class CommandResponder:
         except ApiError as error:
             request.reject(error)
             return
-        if pending is not None and pending.ticket and isinstance(reply, Acquired):
-            # A request with a ticket has waited for the lock. The client's host may have died in
-            # the meantime, so check that the grant is delivered. A client that did not wait was
-            # alive a moment ago, and needs no check.
-            request.on_undelivered = request.on_disconnect
         request.respond(body)
 
     def set_exception(self, error: Exception, /) -> None:

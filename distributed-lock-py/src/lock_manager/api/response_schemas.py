@@ -338,7 +338,7 @@ class NodeMetrics(msgspec.Struct):
         timeouts: Acquires that timed out. Example: 2
         deadlocks: Acquires that were rejected to prevent a deadlock. Example: 1
         leases_expired: Holds that ended because their lease expired. Example: 0
-        grants_reaped: Grants that were revoked because they never reached the client. Example: 0
+        grants_reaped: Grants that were revoked because they were never sent. Example: 0
         elections_won: Elections that this node has won. Example: 1
         leaderships_lost: How often this node has stepped down. Example: 0
         snapshots: Snapshots that this node has taken. Example: 0

@@ -8,8 +8,10 @@ If its client disconnects, the request is abandoned:
 
 * If it has not been proposed, it is dropped.
 * If it is waiting for a lock, the wait is canceled with a `Cancel` command.
-* If it has been granted, the lost grant is reported with an `Undelivered` command (guarantee 9 in
-  docs/guarantees.md).
+* If it has been granted but the response has not been written, an `Undelivered` command reports
+  that (guarantee 9 in docs/guarantees.md).
+
+A request whose response has been written is never abandoned.
 
 The methods of `Proposals` return these follow-up commands for the node to propose.
 

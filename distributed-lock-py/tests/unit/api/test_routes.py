@@ -27,7 +27,6 @@ from lock_manager.node.pending import PendingRequest
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.auth import COMMON_RIGHTS, Token, Tokens
 from lock_manager.vendor.nodekit.http.server import HttpServer
-from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
 from lock_manager.vendor.nodekit.observability import request_log
 from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 from testkit.cluster import waiting
@@ -273,25 +272,6 @@ async def test_waiter_limit_does_not_block_releases(
         for connection in (extra_connection, waiting[1]):
             connection.writer.write(post("/acquire", lock_body("wait")))
         await until(lambda: len(node.waiting) == 5)
-
-
-async def test_undelivered_grant_to_waiter_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
-    callbacks: list[Any] = []
-    monkeypatch.setattr(
-        UnconfirmedResponses, "track", lambda self, transport, callback: callbacks.append(callback)
-    )
-    node = FakeNode()
-    async with serving(node) as server:
-        connection = await server.connect()
-        await connection.request(post("/acquire", lock_body("free")))
-        assert callbacks == []  # Delivery is tracked only for requests that waited.
-        connection.writer.write(post("/acquire", lock_body("wait")))
-        await until(lambda: node.waiting)
-        node.waiting[0][1]()
-        await connection.read_response()
-        assert len(callbacks) == 1
-        callbacks[0]()
-        assert node.abandoned == [node.waiting[0][0]]
 
 
 def make_large_machine() -> LockMachine:

@@ -98,7 +98,7 @@ def test_keepalive_accepts_token_from_before_upgrade(locks: MachineDriver) -> No
 
 def test_keepalive_with_token_claims_undelivered_grant(locks: MachineDriver) -> None:
     grant = locks.acquire("ann", "a")
-    locks.report_undelivered(grant)  # The connection broke, but the response did arrive.
+    locks.report_undelivered(grant)  # As a leader of release 0.7.0 does after a timeout.
     locks.advance_ms(9_000)
     assert locks.keepalive("ann", a=grant.fencing_token) == Renewed(0)
     locks.advance_ms(9_000)

@@ -2,7 +2,7 @@
 
 The guarantees are in docs/guarantees.md. In lock arguments, `a` is exclusive, `a:s` is shared, and
 `a:2/3` is two of three permits. A grant is reaped (released by the service) if its response was not
-delivered and the client does not claim it by retrying.
+sent and the client does not claim it by retrying.
 """
 
 from __future__ import annotations
@@ -145,14 +145,14 @@ def test_undelivered_grant_is_reaped_unless_claimed(locks: MachineDriver) -> Non
     assert claimed_grant.fencing_token == undelivered_grant.fencing_token
     locks.advance_ms(60_000)
     assert locks.holders("a") == ["ann"]
-    locks.report_undelivered(claimed_grant)  # The response to the retry is lost too.
+    locks.report_undelivered(claimed_grant)  # The response to the retry is not sent either.
     locks.advance_ms(10_000)
     assert locks.holders("a") == []
 
 
 def test_delivered_grant_is_never_reaped(locks: MachineDriver) -> None:
     delivered = locks.acquire("ann", "a")
-    locks.report_undelivered(locks.acquire("ann", "a"))  # Only the second response is lost.
+    locks.report_undelivered(locks.acquire("ann", "a"))  # Only the first response is sent.
     locks.advance_ms(3_600_000)
     assert locks.holders("a") == ["ann"]
     assert views.validate(locks.machine, "a", delivered.fencing_token)

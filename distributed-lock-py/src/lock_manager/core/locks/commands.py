@@ -155,20 +155,23 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Undelivered(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A report that a response with a grant did not reach the client.
+    """A report that a response with a grant was never sent.
 
     The leader proposes at most one of these for the original response, and at most one for each
     retry that received the same grant.
 
-    A hold without a lease must never be taken from a client that received the grant, and must not
-    stay forever with a client that did not. The leader therefore reports only a certain loss: the
-    connection closed before the response was written, or TCP never received an acknowledgment for
-    it. A response that was in flight when a leader died counts as delivered. A waiter that was
-    queued under a previous leader has no connection, so its grant starts with no delivery.
+    A hold must never be taken from a client that may have received the grant. The leader therefore
+    reports only a response whose connection closed before it was written. A response that was
+    written counts as delivered even if its connection then times out, and so does one that a dead
+    leader may have written. A waiter that was queued under a previous leader has no connection, so
+    its grant starts with no delivery.
+
+    Leaders up to release 0.7.0 also report a written response whose connection timed out. The state
+    machine cannot distinguish those reports, and applies them like any other.
     """
 
     client_id: str
-    fencing_tokens: dict[str, int]  # The tokens in the lost response, by lock name.
+    fencing_tokens: dict[str, int]  # The tokens in the unsent response, by lock name.
 
 
 class ForceRelease(msgspec.Struct, frozen=True, array_like=True, tag=7):

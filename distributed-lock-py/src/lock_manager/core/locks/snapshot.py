@@ -309,7 +309,7 @@ class SnapshotReader:
 def export_holds(data: bytes) -> tuple[int, Iterator[list[RestoredHold]]]:
     """Return a snapshot's last fencing token, and its holds in small groups.
 
-    Holds that are overdue or whose grant never reached the client are left out.
+    Holds that are overdue or whose grant was never sent are left out.
     """
     snapshot = _decoder.decode(data)
     return snapshot.token, (

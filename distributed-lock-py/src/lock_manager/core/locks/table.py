@@ -364,9 +364,9 @@ class LockTable:
             self.schedule(hold)
 
     def mark_undelivered(self, hold: Hold) -> None:
-        """Record that one response with this grant did not reach the client.
+        """Record that one response with this grant was never sent.
 
-        If all such responses were lost, schedule the hold for removal after `GRACE_MS`.
+        If none was sent, schedule the hold for removal after `GRACE_MS`.
         """
         if hold.deliveries:
             self._preserve(self.locks[hold.lock_name])
