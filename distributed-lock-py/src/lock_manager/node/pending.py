@@ -142,8 +142,10 @@ class Proposals:
     def complete(self, requests: Iterable[PendingRequest], outcomes: Outcomes) -> list[Command]:
         """Deliver the replies of an applied batch, and return any follow-up commands."""
         follow_up: list[Command] = []
+        # A `Cancel` has no effect on these tickets, and `resolve` needs their requests.
+        ended_tickets = {ticket for each in outcomes.resolutions for ticket in each.tickets}
         for request, reply in zip(requests, outcomes.replies, strict=True):
-            if isinstance(request.command, Cancel):
+            if isinstance(request.command, Cancel) and request.command.ticket not in ended_tickets:
                 # A retry may have attached to the ticket just before it was canceled. Propose that
                 # retry again as a new request.
                 for retry in self._queued.pop(request.command.ticket, ()):

@@ -137,6 +137,30 @@ async def test_undelivered_grant_is_reported_once(when: str) -> None:
     assert harness.machine.table.locks["a"].hold_of("ann").deliveries == 0
 
 
+async def test_grant_that_overtakes_the_cancel_of_its_waiter_is_reported() -> None:
+    harness = Harness()
+    harness.acquire("ann")
+    waiting = harness.acquire("bob")
+    harness.propose_and_commit()
+    harness.proposals.submit(Release("ann", "a"), None)
+    for command in harness.proposals.abandon(waiting):
+        harness.proposals.submit(command, None)
+    assert harness.propose_and_commit() == [Undelivered("bob", {"a": 2})]
+
+
+async def test_grant_that_overtakes_a_cancel_is_sent_to_a_retry() -> None:
+    harness = Harness()
+    harness.acquire("ann")
+    first = harness.acquire("bob", "r1")
+    harness.propose_and_commit()
+    retry = harness.acquire("bob", "r1")
+    harness.proposals.submit(Release("ann", "a"), None)
+    for command in harness.proposals.abandon(first):
+        harness.proposals.submit(command, None)
+    assert harness.propose_and_commit() == []
+    assert harness.reply_type(retry) == "Acquired"
+
+
 async def test_grant_is_delivered_if_one_of_two_connections_remains() -> None:
     harness = Harness()
     harness.acquire("ann")
