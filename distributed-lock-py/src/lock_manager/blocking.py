@@ -91,11 +91,16 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     """A synchronous client for a lock manager cluster.
 
     Create one client and share it across the application. A `with` block around it is optional,
-    because the client releases its locks at interpreter exit. Leaving such a block releases only
-    the locks that the same caller took with `acquire`, so it never disturbs another thread.
+    because the client releases its locks at interpreter exit, after all `atexit` handlers. Leaving
+    such a block releases only the locks that the same caller took with `acquire`, so it never
+    disturbs another thread.
 
     `inner` returns an asyncio client for the same cluster, which has its own ID.
     """
+
+    # An exit handler may wait for work that a lock protects, as those of `multiprocessing` and of
+    # the queue's client do.
+    _closes_last = True
 
     def holders(self, name: str) -> list[Holder]:
         """Read the holders of a lock. See `lock_manager.LockClient.holders`."""

@@ -9,6 +9,7 @@ Threads, signal handlers and interpreter shutdown:
 * During shutdown, calls work from other threads and from `atexit` handlers. From Python 3.12, an
   `atexit` handler cannot start the background thread, so work that needs the thread succeeds only
   if it is already running.
+* A lock client closes after the last `atexit` handler, and renews its leases until then.
 
 Forks:
 
