@@ -261,7 +261,7 @@ async def test_client_confirms_the_responses_that_an_earlier_node_lists(monkeypa
         task, _ = await pair.start_waiting()
         (connection,) = pair.connections
         (number,) = connection._in_flight
-        finished = []
+        finished: list[int] = []
         monkeypatch.setattr(connection, "_finish_request", finished.append)
         response = (number, 200, (), "application/json", b"1")
         connection.transport.write(encode_frame(NodeFrame(SERVICE, [response], [number], False)))

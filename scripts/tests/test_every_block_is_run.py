@@ -28,6 +28,10 @@ LOOKS_LIKE_COMMAND = re.compile(
 # Sections that are tested elsewhere, as (page, heading). An empty heading means the whole page.
 TESTED_ELSEWHERE = {
     ("distributed-lock-py/docs/python.md", "Hand a lock to other code"): "test_manual_patterns.py",
+    (
+        "distributed-lock-py/docs/python.md",
+        "Run a thread or a subprocess under a lock",
+    ): "test_manual_patterns.py",
     ("docs/data-directories.md", "Recover a lock manager"): "test_operating.py",
     ("docs/data-directories.md", "Raise the fencing tokens"): "test_operating.py",
     ("docs/members.md", "Choose the lock manager's leader"): "test_operating.py",

@@ -1,4 +1,4 @@
-"""Run the handover patterns in docs/python.md against a real cluster."""
+"""Run the patterns for threads and handovers in docs/python.md against a real cluster."""
 
 from __future__ import annotations
 
@@ -57,3 +57,11 @@ async def test_pool_releases_the_lock_of_each_job(client, capsys):
     run(POOL)
     assert capsys.readouterr().out.count("shipping") == 3
     assert not await client.holders("order:41")
+
+
+async def test_thread_holds_the_lock_until_its_subprocess_ends(client, capfd):
+    section = PAGE.read_text(encoding="utf-8").split("\n## Run a thread or a subprocess")[1]
+    names = await asyncio.to_thread(run, re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0])
+    assert capfd.readouterr().out == "exporting\n"
+    assert not await client.holders("export")
+    names["client"].close()

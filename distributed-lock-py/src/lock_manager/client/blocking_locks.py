@@ -60,7 +60,10 @@ class LockHandle(Wrapped[handles.LockHandle]):
 
     @property
     def lost(self) -> bool:
-        """Whether the lock has been lost, so that another client may hold it now."""
+        """Whether the lock has been lost, so that another client may hold it now.
+
+        This also becomes true if the block is interrupted, before the lock is released.
+        """
         return self._inner.lost
 
     @property
@@ -288,6 +291,8 @@ class Lock(LookupTarget):
         hold = self._holds.paired_with(statement) or self._holds.select_block(
             self._caller(calling_frame()), statement
         )
+        if hold.is_active:
+            hold.handle.inner()._mark_if_interrupted(error)
         if not hold.was_released_by_handle:
             hold.release(report_loss=exc_type is None)
 

@@ -37,14 +37,17 @@ class LockHandle:
         self._lease: Lease | None = None
         self._claim: CallerClaim | None = None
         self._release: Callable[[], Awaitable[None]] | None = None  # Set while the hold lasts.
+        # Unlike a lost lease, this raises no `LeaseLost` and affects no hold that shares the claim.
+        self._was_interrupted = False
 
     @property
     def lost(self) -> bool:
         """Whether the lock has been lost, so that another client may hold it now.
 
-        This reads the clock, so it is accurate even while the event loop is blocked.
+        This reads the clock, so it is accurate even while the event loop is blocked. It also
+        becomes true if the block is canceled or interrupted, before the lock is released.
         """
-        return self._lease is not None and self._lease.lost
+        return self._was_interrupted or (self._lease is not None and self._lease.lost)
 
     @property
     def remaining(self) -> float:
@@ -52,6 +55,8 @@ class LockHandle:
 
         This is 0 once the lock is lost or released, and infinite if it has no lease.
         """
+        if self._was_interrupted:
+            return 0.0
         return math.inf if self._lease is None else self._lease.remaining_s
 
     def release(self) -> Awaitable[None]:
@@ -66,7 +71,7 @@ class LockHandle:
         """
         release, self._release = self._release, None
         if release is None:
-            raise lease_lost(self.names) if self.lost else not_held()
+            raise lease_lost(self.names) if self._lease and self._lease.lost else not_held()
         return release()
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
@@ -87,6 +92,19 @@ class LockHandle:
         else:
             await claim.wait_until(lambda: claim.is_released or self.lost, timeout_s)
         return self.lost
+
+    def _mark_if_interrupted(self, error: BaseException | None) -> None:
+        """Report a loss if `error` may end the block while a thread is still doing its work."""
+        if _is_interruption(error) and self._claim is not None:
+            self._was_interrupted = True
+            if len(self._claim.holds) == 1:  # Otherwise the lock stays held.
+                self._claim.report_change()
+
+
+def _is_interruption(error: BaseException | None) -> bool:
+    if isinstance(error, TimeoutError):  # `asyncio.timeout` converts its cancellation to this.
+        error = error.__cause__
+    return error is not None and not isinstance(error, Exception | GeneratorExit)
 
 
 Held = LockHandle

@@ -111,6 +111,9 @@ class Lock(LookupTarget, AsyncOnly):
     `LeaseLost`. Entering the block raises `LockHeld`, `LockTimeout`, `DeadlockDetected`, `Refused`
     or `Unavailable` if the lock cannot be acquired, and `RuntimeError` if the client is not open.
 
+    Canceling a block does not stop a thread that it has started with `asyncio.to_thread`. The lock
+    is released nevertheless, and `held.lost` becomes true first.
+
     Canceling an acquire waits until the cluster has withdrawn the request, so that the lock is not
     granted afterward. During an outage, that delays `CancelledError` and `asyncio.timeout` by up to
     5 s, and the client then continues in the background.
@@ -265,6 +268,8 @@ class Lock(LookupTarget, AsyncOnly):
         hold = self._holds.paired_with(statement) or self._holds.select_block(
             self._caller(calling_frame()), statement
         )
+        if hold.is_active:
+            hold.handle._mark_if_interrupted(error)
         await hold.release().wait()
         was_canceled_by_loss = hold.was_canceled_by_loss
         # If the body of a loop was canceled, `aclosing` closes the generator in the same task.
@@ -326,6 +331,10 @@ class Lock(LookupTarget, AsyncOnly):
                             resume = functools.partial(generator.athrow, error)
                         else:
                             resume = functools.partial(generator.asend, sent_value)
+            except BaseException as error:
+                if hold.is_active:
+                    hold.handle._mark_if_interrupted(error)
+                raise
             finally:
                 handle = hold.handle
                 await hold.release().wait()
