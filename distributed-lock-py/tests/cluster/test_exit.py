@@ -112,7 +112,7 @@ def running(cluster, source, name, ttl_ms):
             program.kill()
 
 
-def check_lock_is_kept_during_work(program, client, name, ttl_ms):
+def check_lock_lasts_during_work(program, client, name, ttl_ms):
     assert program.stdout.readline() == "working\n"
     if ttl_ms == SHORT_MS:
         assert not client.lock(name).acquire(timeout=1.5 * ttl_ms / 1000)
@@ -125,7 +125,7 @@ def check_lock_is_kept_during_work(program, client, name, ttl_ms):
 @pytest.mark.parametrize("worker", PROGRAMS)
 def test_exit_releases_a_lock_after_the_work(lock_cluster, client, name, worker, ttl_ms):
     with running(lock_cluster, PROGRAMS[worker], name, ttl_ms) as program:
-        check_lock_is_kept_during_work(program, client, name, ttl_ms)
+        check_lock_lasts_during_work(program, client, name, ttl_ms)
     assert not client.holders(name)
 
 
@@ -133,7 +133,7 @@ def test_open_asyncio_client_renews_during_exit_and_leaves_its_lock_to_the_lease
     lock_cluster, client, name
 ):
     with running(lock_cluster, ASYNCIO_PROGRAM, name, SHORT_MS) as program:
-        check_lock_is_kept_during_work(program, client, name, SHORT_MS)
+        check_lock_lasts_during_work(program, client, name, SHORT_MS)
     until_blocking(lambda: not client.holders(name), "the lease to expire")
 
 
