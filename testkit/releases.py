@@ -17,6 +17,7 @@ RELEASES: Final = {
     "0.4.0": "dd8e70ca",
     "0.5.0": "50cfe15a",
     "0.6.0": "6df5335d",
+    "0.7.0": "04bc7261",
 }
 """The last commit of each version, oldest first."""
 

@@ -35,6 +35,8 @@ OUTPUTS = {
         "no leader",
     ],
 }
+# Only releases since 0.7.0 have this section, whose blocks print further lines.
+SKIPPED_SECTION = "Hand a lock to other code"
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +53,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def lock_program(version: str, page: str) -> str:
     """Return the blocks of a released page that import the lock client, joined into one program."""
     blocks = code_blocks(str(released_file(version, page)))
-    return "\n".join(block.text for block in blocks if "from lock_manager" in block.text)
+    return "\n".join(
+        block.text
+        for block in blocks
+        if "from lock_manager" in block.text and block.heading != SKIPPED_SECTION
+    )
 
 
 @pytest.mark.parametrize("page", OUTPUTS)
