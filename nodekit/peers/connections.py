@@ -40,7 +40,8 @@ import secrets
 import ssl
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from enum import Enum, StrEnum
 from typing import Generic, TypeVar
 from urllib.parse import SplitResult, urlsplit
@@ -539,10 +540,11 @@ class PeerLinks(Generic[K, H, M]):
                 down_since_s, backoff_s = self._loop.time(), RECONNECT_BACKOFF_S[0]
             except (HandshakeError, OSError, TimeoutError, *_DECODE_ERRORS) as exc:
                 failure = classify(exc, self._rejections)
-                if isinstance(exc, HandshakeError):
-                    self._on_rejected(key, failure)
-                if self._diagnose is not None:
-                    await self._diagnose(url, exc)
+                with self._logging_errors(url):
+                    if isinstance(exc, HandshakeError):
+                        self._on_rejected(key, failure)
+                    if self._diagnose is not None:
+                        await self._diagnose(url, exc)
             except Exception as exc:  # Nothing would dial this peer again if the task ended.
                 failure = LinkFailure(Cause.MISCONFIGURED, f"{type(exc).__name__}: {exc}")
                 log.debug("unexpected error on the link to %s", url, exc_info=True)
@@ -568,10 +570,21 @@ class PeerLinks(Generic[K, H, M]):
             # After a failed attempt, move on to the next candidate URL. A link that had been
             # open is retried at the same URL.
             if failure.cause is not Cause.LOST:
-                self._on_connect_failed(key, failure)
+                with self._logging_errors(url):
+                    self._on_connect_failed(key, failure)
                 candidates = self._urls[key]
                 index = candidates.index(url) + 1 if url in candidates else 0
                 self.current_urls[key] = candidates[index % len(candidates)]
+
+    @contextmanager
+    def _logging_errors(self, url: str) -> Iterator[None]:
+        """Log the exception of a callback in `_dial`, which must keep dialing."""
+        try:
+            yield
+        except Exception as exc:
+            message = f"cannot handle a failed connection to {url}: {exc!r}"
+            if text := self._rate_limiter.filter(message, self._loop.time()):
+                log.exception("%s", text)
 
     async def _run_outgoing_link(self, key: K, url: str) -> None:
         """Open a link and serve it until it closes. Raise an exception if it cannot be opened."""

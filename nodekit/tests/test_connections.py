@@ -8,6 +8,8 @@ import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -60,6 +62,7 @@ class Peer:
         tls: TlsContexts | None = None,
         service: str = "node",
         certificate_error: str | None = None,
+        **callbacks: Any,
     ) -> None:
         self.received: list[tuple[str, str]] = []
         self.up: list[PeerLink] = []
@@ -68,6 +71,9 @@ class Peer:
         self.tls = tls
         self.url = ""
         self.sends_welcome = False
+        callbacks.setdefault(
+            "on_rejected", lambda key, failure: self.rejections.append((key, failure.text))
+        )
         self.links: PeerLinks[str, Hello, TextMessage] = PeerLinks(
             service,
             Hello(node_id, cluster),
@@ -78,10 +84,10 @@ class Peer:
             on_batch=self.on_batch,
             on_up=self.on_up,
             on_down=self.down.append,
-            on_rejected=lambda key, failure: self.rejections.append((key, failure.text)),
             secret=None if secret is None else ClusterSecret(secret),
             client_ssl=tls.client if tls else None,
             versions=versions,
+            **callbacks,
         )
         self.cluster = cluster
 
@@ -407,6 +413,21 @@ async def test_dialing_continues_after_an_unexpected_error() -> None:
     async with one.serving(), two.serving():
         one.links.connect({"two": ("http://127.0.0.1:port", two.url)})  # Raises ValueError.
         await wait_until(lambda: "two" in one.links.outgoing)
+
+
+@pytest.mark.parametrize("name", ["on_rejected", "diagnose", "on_connect_failed"])
+async def test_dialing_continues_after_a_callback_fails(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    callback = mock.Mock(side_effect=ValueError("a bug"))
+    callbacks: dict[str, Any] = {name: callback}
+    one, two = Peer("one", **callbacks), Peer("two")
+    two.cluster = "another"
+    async with pair(one, two):
+        await wait_until(lambda: callback.call_count >= 2)
+        two.cluster = "one"
+        await wait_until(lambda: "two" in one.links.outgoing)
+    assert caplog.text.count("ValueError: a bug") == 1
 
 
 async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:

@@ -6,8 +6,8 @@ connections:
 * Only peers with a pinned certificate are accepted.
 * A link never drops a message. If it cannot queue one, it closes, and the state machine starts over
   on the next link.
-* Both nodes learn why a connection fails (see `transport/link_monitor.py`). The reasons are written
-  to the audit log, so do not reword them.
+* The primary learns why a connection fails, and the replica records why it rejects one (see
+  `transport/link_monitor.py`). The reasons are written to the audit log, so do not reword them.
 
 Records travel as plaintext inside TLS. Each node has to encrypt them again, but the nodes share no
 data key that could be stolen.
@@ -23,7 +23,6 @@ import secrets
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 from functools import partial
@@ -62,8 +61,6 @@ _SPEAKS_FIRST_PROTOCOL = f"speaks the protocol of another release: {OUTDATED_PEE
 MAX_REJECTED_HOSTS = 64  # How many hosts' certificate errors are remembered.
 CLOSE_TIMEOUT_S = 0.5  # Time to flush a closing link.
 PROBE_INTERVAL_S = 0.5
-# OpenSSL's names for the TLS alerts that reject a certificate (RFC 8446, section 6.2).
-_CERTIFICATE_ALERTS = ("UNKNOWN_CA", "CERTIFICATE", "DECRYPT_ERROR")
 
 
 class LinkRejection(StrEnum):
@@ -322,8 +319,6 @@ class ReplicationLinks:
         is_distrusted = isinstance(error, ssl.SSLCertVerificationError)
         verb = "trust" if is_distrusted or cause is LinkRejection.NOT_PINNED else "reach"
         self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
-        if is_distrusted:
-            await asyncio.to_thread(_send_alert, url, self._tls.current.anonymous)
         # Poll /readyz, because each link attempt costs an audit entry.
         while cause in (LinkRejection.FULL, LinkRejection.SLOW):
             self.needs_sync_delay = cause is LinkRejection.SLOW
@@ -347,20 +342,14 @@ class ReplicationLinks:
             return _ErrorBody()
 
     def on_handshake_failed(self, host: str, error: Exception, is_node: bool) -> None:
-        """Record a failed incoming TLS handshake if it points to a certificate problem.
+        """Record a failed incoming TLS handshake if this node has rejected the certificate.
 
-        A connection that simply closes is ignored. Attempts that timed out during a partition
-        arrive like that when the network recovers. Clients such as curl and browsers also reject
-        certificates, so only a node's failure counts as the reason for a disconnection.
+        Other failures are ignored. A node that rejects this node's certificate simply closes the
+        connection, and so does an attempt that timed out during a partition. Clients can present
+        certificates too, so only a node's failure counts as the reason for a disconnection.
         """
-        alert = str(getattr(error, "reason", "")).partition("_ALERT_")[2]
         if isinstance(error, ssl.SSLCertVerificationError):
             self._record_certificate_error(host, error.verify_message, is_node=is_node)
-        elif is_node and any(word in alert for word in _CERTIFICATE_ALERTS):
-            self._monitor.set_reason(
-                f"a node from {host} breaks the connection off: it may not know this node's "
-                "certificate (--peer_cert there)"
-            )
 
     def _record_certificate_error(self, host: str, reason: str, *, is_node: bool) -> None:
         """Remember why a host's certificate was rejected, to report it in a later 403 response."""
@@ -378,24 +367,6 @@ def check_pin(tls: Tls, certificate: bytes | None) -> str | None:
     if tls.is_peer(certificate):
         return None
     return CONNECTION_BROKEN if certificate is None else LinkRejection.NOT_PINNED
-
-
-def _send_alert(url: str, context: ssl.SSLContext) -> None:
-    """Reject a node's certificate again on a blocking socket, so that it gets the TLS alert.
-
-    The event loop closes a failed handshake without sending the alert.
-    """
-    address = parse_address(url.removeprefix("https://"))
-    try:
-        with socket.create_connection(
-            (address.host, address.port), connections.CONNECT_TIMEOUT_S
-        ) as sock:
-            with suppress(ssl.SSLCertVerificationError):
-                context.wrap_socket(sock.dup()).close()
-            sock.shutdown(socket.SHUT_WR)
-            sock.recv(65_536)  # Closing with unread data would send a TCP reset.
-    except OSError as e:
-        log.debug("cannot send the certificate alert to %s: %r", url, e)
 
 
 def resolve_peer_url(url: str, peer: str) -> str:

@@ -6,10 +6,12 @@ import asyncio
 import shutil
 import ssl
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from secure_store.vendor.nodekit.deployment.certificates import create_authority, issue
 from store_support.cluster import make_pair, run_command, set_value
 from testkit.cluster import HttpClient, Reply, until
 
@@ -101,6 +103,35 @@ async def test_certificates_are_renewed_without_restart(tmp_path: Path) -> None:
             assert (reply.status, "x-replication" in reply.headers) == (200, False)
         await wait_for_certificate(tmp_path / "a2.crt")
         assert await cluster.terminate_all() == [0, 0]
+
+
+async def test_link_returns_after_a_certificate_from_another_authority(tmp_path: Path) -> None:
+    trusted, other = create_authority("trusted"), create_authority("other")
+    (tmp_path / "ca.crt").write_bytes(trusted.certificate_pem)
+    for name, authority in (("a", trusted), ("b", trusted), ("stranger", other)):
+        key_pair = issue(authority, name, ["127.0.0.1"])
+        key_pair.save(tmp_path / f"{name}.crt", tmp_path / f"{name}.key")
+    cluster = make_pair(tmp_path, "--tls_ca=ca.crt", certificates=("a", "b"))
+    stranger = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    stranger.load_cert_chain(tmp_path / "stranger.crt", tmp_path / "stranger.key")
+    cluster.prepare()
+    primary, replica = cluster.nodes
+    replica.argv.append(f"--primary=https://{cluster.views[0].bind()}")
+    try:
+        await cluster.start_all()
+        cluster.kill(1)
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(asyncio.Protocol, *address(cluster, 1), ssl=stranger)
+        with closing(server):
+            await primary.wait_log("cannot trust")
+        cluster.start(1)
+        await cluster.wait_linked()
+        async with cluster.client(0) as admin:
+            reply = await set_value(admin, "k", 1)
+        assert (reply.status, "x-replication" in reply.headers) == (200, False)
+        assert "Traceback" not in primary.output()
+    finally:
+        cluster.close()
 
 
 async def test_unpinned_node_is_rejected_as_peer(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from secure_store.node.node import StoreNode
 from secure_store.storage.audit import audit_log
 from secure_store.storage.audit.audit_files import Sink
 from secure_store.storage.database import connection
-from secure_store.transport import link, listener
+from secure_store.transport import listener
 from secure_store.vendor.nodekit.peers.cluster_clock import HostClocks
 from secure_store.vendor.nodekit.system.files import file_identity
 from secure_store.witness import server as witness_server
@@ -219,7 +219,6 @@ def simulated_hosts(loop: StreamLoop, rng: Random, expected_errors: list[str]) -
             mock.patch.multiple(witness_server, **hooks),
             mock.patch.object(audit_log, "Sink", create_sink),
             mock.patch.object(HostClocks, "boot_id", _boot_id),
-            mock.patch.object(link, "_send_alert"),  # It opens a real socket.
             mock.patch.object(connection, "WAL_BYTES", 4096),  # Each crash copies this file.
         ):
             stack.enter_context(patch)
