@@ -5,5 +5,5 @@ from pathlib import Path
 
 SERVICE_DIR = Path(__file__).resolve().parents[1]
 
-sys.path.append(str(SERVICE_DIR.parent))
+sys.path.insert(0, str(SERVICE_DIR.parent))
 sys.path.insert(0, str(SERVICE_DIR / "src"))

@@ -19,7 +19,7 @@ from testkit.mistakes.adapter import Adapter
 from testkit.mistakes.generator import generate
 from testkit.mistakes.runner import run_scenario
 from testkit.mistakes.steps import Scenario
-from testkit.sim.loading import IMPORT_ROOTS, ROOT, SERVICES, load
+from testkit.sim.loading import IMPORT_ROOTS, ROOT, SERVICES, add_import_roots, load
 from testkit.sim.virtual_loop import current_process
 
 ADAPTERS: Final = {
@@ -46,6 +46,7 @@ def use_release(service: str, commit: str, root: Path) -> None:
         ["git", "archive", "-o", archive, commit, SERVICES[service]], cwd=ROOT, check=True
     )
     shutil.unpack_archive(archive, root)
+    add_import_roots()  # Otherwise `load` would put this source tree before the release.
     sys.path[:0] = [str(root / path) for path in IMPORT_ROOTS]
 
 

@@ -24,7 +24,7 @@ CLIENT_CLASSES: Final = {"lock": "LockClient", "queue": "QueueClient", "cache": 
 def _create_client(service: Service, urls: Sequence[str] = ()) -> Any:
     """Return the operator's asyncio client, by default for the current members."""
     if (import_path := str((ROOT / WORKLOADS[service.name].main_file).parent)) not in sys.path:
-        sys.path.append(import_path)
+        sys.path.insert(0, import_path)
     module = import_module(f"{LAYOUTS[service.name].package}.client")
     urls = urls or [node.url for node in service.nodes]
     if service.name == "secure":

@@ -25,6 +25,15 @@ SERVICES: Final = {
 IMPORT_ROOTS: Final = ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app-py")
 
 
+def add_import_roots() -> None:
+    """Make the services and their test helpers importable from this source tree."""
+    # The services come first, because an installed copy would otherwise replace a lab's own files.
+    import_roots = (str(ROOT / import_root) for import_root in IMPORT_ROOTS)
+    sys.path[:0] = [path for path in import_roots if path not in sys.path]
+    test_dirs = (str(ROOT / service / "tests") for service in SERVICES.values())
+    sys.path += [path for path in test_dirs if path not in sys.path]
+
+
 def load(target: str) -> ModuleType:
     """Import a module that defines scenarios. Each file is loaded once per process.
 
@@ -36,9 +45,7 @@ def load(target: str) -> ModuleType:
         FileNotFoundError: The file does not exist.
         ImportError: The module cannot be imported.
     """
-    for import_root in (*IMPORT_ROOTS, *(f"{service}/tests" for service in SERVICES.values())):
-        if str(ROOT / import_root) not in sys.path:
-            sys.path.append(str(ROOT / import_root))
+    add_import_roots()
     if target in SERVICES:
         target = str(ROOT / SERVICES[target] / "tests" / "sim" / "harness.py")
     if not target.endswith(".py"):

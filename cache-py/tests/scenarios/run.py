@@ -334,7 +334,7 @@ def play(scenario: Scenario, make_player: Callable[[Scenario], Player] = Player)
 
 def show(argv: list[str]) -> int:
     """Run the visualizer for `--step` or `--html`. Only this function needs testkit."""
-    sys.path.append(str(HERE.parents[2]))
+    sys.path.insert(0, str(HERE.parents[2]))
     from testkit.visualize.scenarios import main as show_main
 
     return show_main(HERE, argv)

@@ -19,7 +19,7 @@ from importlib import import_module
 from pathlib import Path
 
 SERVICE_DIR = Path(__file__).resolve().parents[2]
-sys.path += [str(SERVICE_DIR), str(SERVICE_DIR / "bench")]
+sys.path[:0] = [str(SERVICE_DIR), str(SERVICE_DIR / "bench")]
 
 
 def run_suite(backend: str, location: list[str], options: dict[str, object]) -> bool:

@@ -450,7 +450,7 @@ def scenarios(path: Path) -> list[tuple[str, Any]]:
 
 def show(argv: list[str]) -> int:
     """Handle `--step` and `--html FILE`, the only options that need testkit."""
-    sys.path.append(str(HERE.parents[2]))
+    sys.path.insert(0, str(HERE.parents[2]))
     from testkit.visualize.scenarios import main as show_main
 
     return show_main(HERE, argv)

@@ -119,7 +119,7 @@ def find_scenario_files(paths: Sequence[str]) -> list[Path]:
 
 def show(argv: Sequence[str]) -> int:
     """Handle `--step` and `--html FILE`, the only options that need testkit."""
-    sys.path.append(str(HERE.parents[2]))
+    sys.path.insert(0, str(HERE.parents[2]))
     from testkit.visualize.scenarios import main as show_main
 
     return show_main(HERE, argv)
