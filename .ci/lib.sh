@@ -23,6 +23,7 @@ FULL_REQUIREMENTS=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit
 OLDEST_PYTHON=3.11
 # shellcheck disable=SC2034  # Used by the scripts that source this file.
 NEWEST_PYTHON=3.15
+DEBIAN_PYTHON=/usr/bin/python3
 background_pid=""
 
 # timed COMMAND...: run a command and print its duration.
@@ -91,6 +92,17 @@ run_installer() {
   fi
 }
 
+# Succeed if this is Debian or a derivative, and its own Python is a supported version.
+has_debian_python() {
+  [ -f /etc/debian_version ] &&
+    "$DEBIAN_PYTHON" -c "import sys; sys.exit(sys.version_info < (${OLDEST_PYTHON/./, }))" 2>/dev/null
+}
+
+# can_create_venv PYTHON: Debian's Python can do so only with the package python3-venv.
+can_create_venv() {
+  "$1" -c 'import ensurepip, venv' 2>/dev/null
+}
+
 install_tools() {
   local tool missing=()
   for tool in shellcheck curl openssl make; do
@@ -100,6 +112,7 @@ install_tools() {
   # nftables, Prometheus, Redis, nginx, HAProxy, a C compiler, faketime, Chromium and PowerShell
   # are optional. Tests that need a missing one are skipped.
   if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
+    ! has_debian_python || can_create_venv "$DEBIAN_PYTHON" || missing+=(python3-venv)
     command -v nft >/dev/null || missing+=(nftables)
     command -v promtool >/dev/null || missing+=(prometheus)
     command -v ip >/dev/null || missing+=(iproute2)
@@ -176,7 +189,7 @@ create_test_environment() {
 python_of() {
   local candidate
   for candidate in "python$1" "$HOME/.pyenv/versions/$1."*/bin/python3 "$ROOT/.run/python$1/bin/python3"; do
-    if "$candidate" -c 'import ensurepip, venv' 2>/dev/null; then
+    if can_create_venv "$candidate"; then
       printf '%s\n' "$candidate"
       return 0
     fi
@@ -245,10 +258,24 @@ check_slow_files() {
   ./scripts/test.sh -m "not full" $(sed 's/#.*//' testkit/slow-tests.txt)
 }
 
+# Run the README's test command on Debian's own Python, as a newcomer does. Debian 12 has 3.11.2,
+# which lacks some features of the later 3.11 releases that run the other tests.
+check_readme_command() {
+  local environment=$ROOT/.run/debian files=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt)
+  if has_debian_python && can_create_venv "$DEBIAN_PYTHON"; then
+    preinstall "$environment" "$DEBIAN_PYTHON" "${files[@]}"
+    "$DEBIAN_PYTHON" scripts/environment.py "$environment" "${files[@]}"
+    TEST_VENV=$environment ./scripts/test.sh
+  else
+    skip "the tests on Debian's Python" "they need Debian's python3 ($OLDEST_PYTHON or newer) and python3-venv"
+    ./scripts/test.sh
+  fi
+}
+
 # Run the README's test command and the files that it leaves out. Then install the packages of the
 # `full` tests.
 run_quick_suite() {
-  step ./scripts/test.sh
+  step check_readme_command
   step check_slow_files
   kill -0 "$background_pid" 2>/dev/null || finish_background # Report a failed linter early.
   timed preinstall "$VENV" "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}"

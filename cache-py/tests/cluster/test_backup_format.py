@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cache_support.processes import MAIN, wait_for_backups
+from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -47,8 +48,8 @@ async def test_views_values_and_idempotency_keys_are_recovered(tmp_path: Path) -
             *flags,
         ]
 
+    extract_fixture(FIXTURE, tmp_path)
     with tarfile.open(FIXTURE) as archive:
-        archive.extractall(tmp_path, filter="data")
         age_s = time.time() - max(member.mtime for member in archive) - 60
     async with Cluster(argv, 3, root=tmp_path) as cluster:
         await wait_for_backups(cluster)

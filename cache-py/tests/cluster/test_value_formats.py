@@ -7,7 +7,6 @@ Each fixture holds a single node that was killed. The node in `value_forms.tar.x
 from __future__ import annotations
 
 import sys
-import tarfile
 from datetime import date
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import pytest
 
 from cache_support.processes import MAIN
 from mesi_cache import CacheClient
+from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -38,15 +38,13 @@ def single_node(root: Path) -> Cluster:
 
 
 async def test_binary_values_and_long_keys_are_recovered(tmp_path: Path) -> None:
-    with tarfile.open(FIXTURES / "value_forms.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / "value_forms.tar.xz", tmp_path)
     async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
         assert await client.get_many(VALUES) == VALUES
 
 
 async def test_memoized_results_are_recovered(tmp_path: Path) -> None:
-    with tarfile.open(FIXTURES / "memoized_results.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / "memoized_results.tar.xz", tmp_path)
     async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
 
         async def compute(name: str):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +20,7 @@ from mesi_cache.storage.origin.origin_address import is_same_origin
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.store import SaveBatch
+from testkit.archives import extract_fixture
 
 pytestmark = pytest.mark.full
 
@@ -70,8 +70,7 @@ def origin() -> WebOrigin:
 def file(tmp_path: Path, request: pytest.FixtureRequest) -> SqliteFile:
     """Open a new database, or the one in the archive that the test passes as a parameter."""
     if archive_name := getattr(request, "param", None):
-        with tarfile.open(Path(__file__).parents[1] / "fixtures" / archive_name) as archive:
-            archive.extractall(tmp_path, filter="data")
+        extract_fixture(Path(__file__).parents[1] / "fixtures" / archive_name, tmp_path)
     return SqliteFile(tmp_path / "memory.db", "me", "origin")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-import tarfile
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ import pytest
 
 from message_queue.core.placement.ring import partition_of
 from queue_support.nodes import MAIN, owner_of, queue_cluster
+from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -232,8 +232,7 @@ async def test_data_directory_with_pending_fifo_copies_opens(tmp_path: Path) -> 
 
     Their subscriber has a `max_length` of 1, so the second message is still in the topic's log.
     """
-    with tarfile.open(FIXTURES / "format_publication_ids.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / "format_publication_ids.tar.xz", tmp_path)
     async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
         for message_id in msgspec.json.decode((tmp_path / "ids.json").read_bytes()):
             [message] = await consume(client, "orders.fifo", "&wait_ms=10000")
@@ -243,8 +242,7 @@ async def test_data_directory_with_pending_fifo_copies_opens(tmp_path: Path) -> 
 
 async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None:
     """The fixture is one node after `fill` and SIGKILL. `ids.json` holds two of its IDs."""
-    with tarfile.open(FIXTURES / "format_topics.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / "format_topics.tar.xz", tmp_path)
     ids = msgspec.json.decode((tmp_path / "ids.json").read_bytes())
     async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
         repeat = await call(
@@ -259,8 +257,7 @@ async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None
 
 async def test_data_directory_with_body_filters_opens(tmp_path: Path) -> None:
     """The fixture is one node after SIGKILL, with a topic and two queues from the SNS API."""
-    with tarfile.open(FIXTURES / "format_body_filters.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / "format_body_filters.tar.xz", tmp_path)
     messages = [
         {"body": {"client": {"ip": "11.0.0.1"}}, "headers": {"file": "cat.png"}},
         {"body": {"client": {"ip": "10.0.0.1"}}, "headers": {"file": "cat.gif"}},
@@ -280,8 +277,7 @@ async def test_data_directory_with_deferred_matches_opens(tmp_path: Path) -> Non
 
     The full queue `odd` has a filter whose matches are deferred. The queue `deleted` was deleted.
     """
-    with tarfile.open(FIXTURES / "format_deferred_matches.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / "format_deferred_matches.tar.xz", tmp_path)
     async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
         for number in (-1, 1, 3):
             [message] = await consume(client, "odd", "&wait_ms=10000")

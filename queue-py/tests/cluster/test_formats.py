@@ -17,7 +17,6 @@ or TTLs, because they would expire as it ages.
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ import pytest
 
 from queue_support.nodes import queue_cluster
 from queue_support.queue_store import recover
+from testkit.archives import extract_fixture
 from testkit.cluster import HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -34,8 +34,7 @@ FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 @pytest.mark.parametrize("commit", ["fe99f0f", "17510b4"])
 async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str) -> None:
-    with tarfile.open(FIXTURES / f"format_{commit}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_fixture(FIXTURES / f"format_{commit}.tar.xz", tmp_path)
     for n in range(3):
         (tmp_path / f"node{n}").rename(tmp_path / f"data{n}")
     clock = recover(tmp_path / "data0" / "log").clock

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import tarfile
 from contextlib import closing
 from pathlib import Path
 
@@ -30,14 +29,14 @@ from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.system.files import write_durably
 from store_support.cluster import http_get, http_request, make_pair, run_command
 from store_support.simulated_pair import SimulatedPair, simulated
+from testkit.archives import extract_fixture
 
 pytestmark = pytest.mark.cluster
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 
 def unpack(name: str, directory: Path) -> None:
-    with tarfile.open(FIXTURES / name) as archive:
-        archive.extractall(directory, filter="data")
+    extract_fixture(FIXTURES / name, directory)
 
 
 async def test_pair_runs_on_first_format(tmp_path: Path) -> None:
