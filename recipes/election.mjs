@@ -16,14 +16,17 @@ const headers = { "X-Forward": "true", ...(token && { Authorization: `Bearer ${t
 const [lock_name, client_id, ttl_ms] = ["reports", `elector-${Math.random()}`, 10000];
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-// Return the body of the response, or {} if the request should be sent again.
-async function post(path, body, timeoutMs) {
+// Return the body of the response, or {} if the request should be sent again. Another program may
+// have taken over a dead node's address, so a success counts only if its status is `confirmation`.
+async function post(path, body, confirmation, timeoutMs) {
   const signal = AbortSignal.timeout(timeoutMs);
   const request = { method: "POST", headers, body: JSON.stringify({ client_id, ...body }), signal };
   try {
     const response = await fetch(urls[0] + path, request);
-    if (response.ok || response.status === 409) return await response.json();
-    console.error(path, response.status, await response.text());
+    const text = await response.text();
+    const reply = response.ok || response.status === 409 ? JSON.parse(text) : {};
+    if (response.ok ? reply.status === confirmation : reply.error) return reply;
+    console.error(path, response.status, text);
   } catch (error) {
     console.error(path, error.message);
   }
@@ -37,7 +40,7 @@ async function lead(fencingToken) {
   while (expiry === undefined || performance.now() < expiry - 2500) {
     const sent = performance.now();
     const fencing_tokens = { [lock_name]: fencingToken };
-    const { status } = await post("/keepalive", { fencing_tokens }, 2000);
+    const { status } = await post("/keepalive", { fencing_tokens }, "renewed", 2000);
     if (status === "lost") break;
     if (status !== "renewed") continue;
     if (expiry === undefined) console.log("leading with token", fencingToken); // Start the work.
@@ -48,7 +51,7 @@ async function lead(fencingToken) {
 }
 
 while (true) {
-  const grant = await post("/acquire", { lock_name, ttl_ms, wait_ms: 5000 }, 7000);
+  const grant = await post("/acquire", { lock_name, ttl_ms, wait_ms: 5000 }, "acquired", 7000);
   if (grant.status === "acquired") await lead(grant.fencing_token);
   else await sleep(200);
 }

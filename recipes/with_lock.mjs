@@ -21,22 +21,50 @@ const RETRY_PAUSE_MS = 100;
 // Only a timeout reveals a frozen node, so each wait is short. The caller then queues again.
 const MAX_WAIT_MS = 3_000;
 
+// The `status` field of each route's 200 response.
+const CONFIRMATIONS = {
+  "/acquire": "acquired",
+  "/keepalive": "renewed",
+  "/release": "released",
+  "/withdraw": "withdrawn",
+};
+
 const urls = (process.env.LOCK_MANAGER_URL ?? "http://127.0.0.1:8000").split(",");
+if (!urls.every((url) => /^\s*https?:\/\//i.test(url) && URL.canParse(url))) {
+  throw new Error(`each URL in LOCK_MANAGER_URL must look like http://HOST:PORT, got ${urls}`);
+}
 const token = process.env.LOCK_MANAGER_TOKEN;
 // With X-Forward, any node serves the request. `fetch` would drop the token in a redirect.
 const headers = { "X-Forward": "true", ...(token && { Authorization: `Bearer ${token}` }) };
 
+function parseObject(text) {
+  try {
+    return JSON.parse(text) ?? {};
+  } catch {
+    return {};
+  }
+}
+
 /** Send a request to one node after another, until it is decided or `signal` is aborted. */
 async function post(path, fields, signal) {
   const body = JSON.stringify(fields);
+  const wrongUrls = new Set();
   while (true) {
     const url = urls[0];
     const timeout = AbortSignal.timeout(RESPONSE_TIMEOUT_MS + (fields.wait_ms ?? 0));
     const { status, text } = await fetch(url + path, { method: "POST", headers, body, signal: timeout })
       .then(async (response) => ({ status: response.status, text: await response.text() }))
       .catch((error) => ({ status: 503, text: error.message }));
-    if (status === 200 || status === 409) return JSON.parse(text);
-    if (status < 500 || signal.aborted) throw new Error(`${url}${path} failed: ${text}`);
+    // Another program may have taken over a dead node's address, so the HTTP status is not enough.
+    const reply = parseObject(text);
+    if (status === 200 ? reply.status === CONFIRMATIONS[path] : status === 409 && reply.error) {
+      return reply;
+    }
+    const isRejection = status >= 400 && status < 500 && ![404, 405, 409].includes(status);
+    if (status < 500) wrongUrls.add(url);
+    if (isRejection || signal.aborted || urls.every((each) => wrongUrls.has(each))) {
+      throw new Error(`${url}${path} failed with HTTP ${status}: ${text}`);
+    }
     if (url === urls[0]) urls.push(urls.shift()); // Another caller may have moved on already.
     await sleep(RETRY_PAUSE_MS);
   }
@@ -94,24 +122,28 @@ async function runWithLease(lock_name, client_id, fencingToken, work) {
   }
 }
 
-/** Call `work` while holding an exclusive lock, and return its result. */
+/** Call `work` while holding an exclusive lock, and return its result. Throw if it was lost. */
 export async function withLock(lock_name, work, { waitMs = 30_000 } = {}) {
   // Callers that share a client ID do not exclude each other, so each hold gets a new one.
   const client_id = randomUUID();
   const holder = { client_id };
-  let fencing_token;
+  let fencing_token, result, release;
   try {
     fencing_token = await acquire(lock_name, holder, waitMs);
-    return await runWithLease(lock_name, client_id, fencing_token, work);
+    result = await runWithLease(lock_name, client_id, fencing_token, work);
   } finally {
     // An acquire without a response may still be granted, unless it is withdrawn.
     const [path, fields] = fencing_token
-      ? ["/release", { lock_name, client_id, fencing_token }]
+      ? ["/release", { lock_name, client_id, fencing_token, request_id: randomUUID() }]
       : ["/withdraw", holder];
-    await post(path, fields, AbortSignal.timeout(LEASE_MS)).catch((error) =>
+    release = await post(path, fields, AbortSignal.timeout(LEASE_MS)).catch((error) =>
       console.error(`${lock_name} may stay held until its lease expires: ${error.message}`),
     );
   }
+  // The hold ended after the last renewal, for example by a forced release. A retry of a successful
+  // release cannot cause this error, because its request ID makes the cluster repeat the response.
+  if (release?.error) throw new Error(`lost the lock ${lock_name}`);
+  return result;
 }
 
 if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {

@@ -1,12 +1,16 @@
 """Run the lock recipe for other languages with Node.js."""
 
+import os
 import shutil
+import signal
+from contextlib import ExitStack
 
 import pytest
 
 from scripts.tests.releases import main_file_of, send, service_cluster
 from scripts.tests.sandbox import ROOT
-from testkit.cluster import NodeProcess
+from scripts.tests.strangers import ANSWERS, OK, run_stranger
+from testkit.cluster import NodeProcess, until
 
 pytestmark = [
     pytest.mark.full,
@@ -41,6 +45,19 @@ await withLock("x", async ({ signal }) => {
   await new Promise((resolve) => signal.addEventListener("abort", resolve));
 }, { waitMs: 0 }).catch(report);
 """
+FORCED_RELEASE = """
+const body = JSON.stringify({ lock_name: "x", reason: "test" });
+const url = process.env.LOCK_MANAGER_URL.split(",")[0] + "/admin/force_release";
+const work = () => fetch(url, { method: "POST", body });
+await withLock("x", work).catch((error) => console.log(error.message));
+"""
+BRIEF_HOLD = 'console.log(await withLock("x", () => "done"));'
+HOLD_UNTIL_SIGNALED = """
+await withLock("x", () => new Promise((resolve) => {
+  process.once("SIGUSR2", resolve);
+  console.log("holding");
+}));
+"""
 
 
 @pytest.fixture
@@ -50,9 +67,9 @@ async def cluster(tmp_path):
         yield cluster
 
 
-def run_node(cluster, source=None, first=0):
-    arguments = ["--input-type=module", "-e", IMPORTS + source] if source else [str(RECIPE)]
-    env = {"LOCK_MANAGER_URL": ",".join(cluster.urls[first:] + cluster.urls[:first])}
+def run_node(cluster, source=None, first=0, *, urls=None, recipe=RECIPE):
+    arguments = ["--input-type=module", "-e", IMPORTS + source] if source else [str(recipe)]
+    env = {"LOCK_MANAGER_URL": ",".join(urls or cluster.urls[first:] + cluster.urls[:first])}
     return NodeProcess("recipe", ["node", *arguments], log=cluster.root / "recipe.log", env=env)
 
 
@@ -83,3 +100,43 @@ async def test_recipe_runs_as_a_program(cluster):
     with run_node(cluster) as program:
         assert await program.wait() == 0
         assert program.output() == "working with fencing token 1\n"
+
+
+async def test_forced_release_after_the_last_renewal_is_reported(cluster):
+    with run_node(cluster, FORCED_RELEASE) as program:
+        assert await program.wait() == 0
+        assert program.output() == "lost the lock x\n"
+
+
+async def test_wrong_urls_are_reported(cluster):
+    with run_node(cluster, urls=[cluster.url(0).removeprefix("http://")]) as program:
+        assert await program.wait() == 1
+        assert "must look like http://HOST:PORT" in program.output()
+    with run_stranger(OK) as stranger, run_node(cluster, urls=[stranger.url]) as program:
+        assert await program.wait() == 1
+        assert stranger.paths == ["/acquire", "/withdraw"]
+
+
+async def test_recipes_skip_other_programs(cluster):
+    with ExitStack() as stack:
+        urls = [stack.enter_context(run_stranger(answer)).url for answer in ANSWERS.values()]
+        with run_node(cluster, BRIEF_HOLD, urls=urls + cluster.urls) as program:
+            assert await program.wait() == 0, program.output()
+        election = ROOT / "recipes/election.mjs"
+        with run_node(cluster, urls=urls + cluster.urls, recipe=election) as program:
+            await program.wait_log("leading with token")
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGUSR2"), reason="requires SIGUSR2")
+async def test_renewals_and_the_release_go_on_to_a_node(cluster):
+    with run_stranger(None) as first, run_stranger(None) as second:
+        first.upstream = second.upstream = cluster.url(0)
+        urls = [first.url, second.url, *cluster.urls]
+        with run_node(cluster, HOLD_UNTIL_SIGNALED, urls=urls) as program:
+            await program.wait_log("holding")
+            first.answer = OK
+            await until(lambda: "/keepalive" in second.paths, "a renewal at the second URL")
+            second.answer = OK
+            os.kill(program.pid, signal.SIGUSR2)
+            assert await program.wait() == 0, program.output()
+    assert (await send(cluster, 0, "/locks"))["locks"] == []
