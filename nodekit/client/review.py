@@ -7,8 +7,11 @@ from urllib.parse import urlsplit
 
 from ..formats.json_codec import encode
 from .arguments import SERVER_HEADERS
+from .confirmations import is_false_confirmation
 from .messages import Response
 
+# Marks a response that a node has relayed. A node of release 0.7.0 relays any server's response.
+RELAYED_HEADER = b"X-Forwarded-To"
 REDIRECT_STATUSES = (307, 421)
 TEMPORARY_STATUSES = (408, 429, 502, 503, 504)  # From a node, or from a proxy in front of it.
 # A proxy rejects these requests on the node's behalf, so its error page means what a node's does.
@@ -69,7 +72,9 @@ def review_response(service: str, response: Response) -> Verdict:
         return retry_later(response, is_from_node=is_from_node)
     if status in REDIRECT_STATUSES and (is_from_node or response.fields()):
         return Redirect(_redirect_target(response))
-    if not is_from_node and _is_foreign(response):
+    if is_from_node and RELAYED_HEADER not in response.raw_headers:
+        return None
+    if _is_foreign(service, response):
         return not_a_node(service, response)
     return None
 
@@ -107,7 +112,11 @@ def retry_later(response: Response, *, is_from_node: bool) -> Retry:
 
 
 def not_a_node(service: str, response: Response) -> WrongService:
-    """Return the verdict for a response that no node of `service` would send."""
+    """Return the verdict for a response that no node of `service` would send.
+
+    A success is not definite, because a gateway may have passed the request to a node and replaced
+    the response. A request that must not be sent twice therefore ends with an unknown outcome.
+    """
     server = response.header("Server")
     sender = f" from {server!r}" if server else ""
     return WrongService(
@@ -122,9 +131,12 @@ def display_name(service: str) -> str:
     return service.replace("_", "-")
 
 
-def _is_foreign(response: Response) -> bool:
-    """Return whether a response is a web page or a redirect, rather than a relayed response."""
-    if 300 <= response.status < 400:
+def _is_foreign(service: str, response: Response) -> bool:
+    """Return whether a response is a redirect, a false confirmation or a web page."""
+    request = response.request
+    if 300 <= response.status < 400 or (
+        request is not None and is_false_confirmation(service, request, response)
+    ):
         return True
     content_type = response.header("Content-Type")
     is_page = not content_type or content_type.startswith(_GATEWAY_CONTENT_TYPES)

@@ -25,7 +25,7 @@ async def forward(forwarder, leader, target):
 
 
 async def respond(request):
-    return web.Response()
+    return web.json_response({})
 
 
 @pytest.mark.full
@@ -49,7 +49,7 @@ async def test_burst_connects_gradually_and_light_traffic_frees_its_connections(
             transports.append(request.transport)
         if request.path == "/burst":
             await burst.wait()
-        return web.Response()
+        return await respond(request)
 
     async with RawTestServer(serve) as leader, AsyncExitStack() as cleanup:
         forwarder = Forwarder()

@@ -215,7 +215,7 @@ async def start_node(
         streams = Streams(
             service, node.metrics, config.max_body_bytes, node.scheduler, str(config.public_addr)
         )
-        peer_proxy = PeerProxy(partial(_list_peer_urls, node), client_ssl)
+        peer_proxy = PeerProxy(partial(_list_peer_urls, node), client_ssl, "message_queue")
         http_server.serve(_create_api(node, service, streams, peer_proxy, tokens, common_metrics))
         await http_server.listen(listener, tls.server if tls else None)
         process.tune_garbage_collector()

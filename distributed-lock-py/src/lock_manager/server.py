@@ -289,8 +289,8 @@ class _Server:
         """Serve until the node stops. Return the exit status, or `None` to return to the gate."""
         config, links = self._config, node.links
         proxy, forwarder = (
-            PeerProxy(node.monitor.peer_urls, self._client_ssl),
-            Forwarder(self._client_ssl),
+            PeerProxy(node.monitor.peer_urls, self._client_ssl, "lock_manager"),
+            Forwarder(self._client_ssl, "lock_manager"),
         )
         joins = JoinListener(config, partial(node.admission.admit, may_add=self._trusts_peers))
         peer_routes = self._serve_peers({LINK_PATH: links.accept, JOIN_PATH: joins.accept})

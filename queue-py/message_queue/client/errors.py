@@ -43,7 +43,10 @@ class Untrusted(Unavailable):
 
 
 class WrongService(Unavailable):
-    """Raised when the server at the client's URLs is not a node of the message queue."""
+    """Raised when the server at the client's URLs is not a node of the message queue.
+
+    A change to a topic or a subscription may still have taken effect, and is safe to repeat.
+    """
 
 
 class OutcomeUnknown(QueueError):

@@ -32,8 +32,6 @@ log = logging.getLogger(__name__)
 DISCOVERY_TIMEOUT_S = 3.0
 # If a failover restarts a shorter wait, the client lets the new leader finish it.
 MIN_ENFORCED_WAIT_S = 2.0
-# Every successful response that the client expects has one of these fields.
-_SUCCESS_FIELDS = ("status", "holders", "peers")
 _LANES = {"/acquire": Lane.CALL, "/keepalive": Lane.RENEWAL}
 _ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
     errors.UntrustedError: Untrusted,
@@ -78,15 +76,13 @@ class Cluster(NodeGroup):
         is_from_node = review.sending_service(response) is not None
         if response.status >= 500:
             return review.retry_later(response, is_from_node=is_from_node)
-        if is_from_node:
+        if is_from_node or response.status == 200:
             return None
-        fields = response.fields()
-        if response.status == 200:
-            is_decision = any(name in fields for name in _SUCCESS_FIELDS)
-        else:
-            node = self.nodes.find(response.url)
-            is_configured = node is not None and node.is_configured
-            is_decision = "error" in fields and (is_configured or response.status not in (404, 405))
+        node = self.nodes.find(response.url)
+        is_configured = node is not None and node.is_configured
+        is_decision = "error" in response.fields() and (
+            is_configured or response.status not in (404, 405)
+        )
         return None if is_decision else review.not_a_node(self.settings.service, response)
 
     async def post(

@@ -26,7 +26,11 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError
 from secure_store.vendor.nodekit.http.routes import COMMON_HEADERS, Route
-from secure_store.vendor.nodekit.peers.forwarding import FORWARD_HEADER, FORWARDED_TO_HEADER
+from secure_store.vendor.nodekit.peers.forwarding import (
+    FORWARD_HEADER,
+    FORWARDED_TO_HEADER,
+    read_node_response,
+)
 
 _FORWARDED = re.compile(r'for="([!#-~]{0,64})";mac=([0-9a-f]{64})')
 _REQUEST_HEADERS = frozenset(
@@ -142,7 +146,7 @@ async def _read_response(response: aiohttp.ClientResponse) -> Response:
     received = response.headers
     headers = tuple((name, received[name]) for name in _RESPONSE_HEADERS if name in received)
     headers += ((FORWARDED_TO_HEADER, str(response.url.origin())),)
-    body = await response.read()
+    body = await read_node_response("secure_store", response)
     return Response(body, response.status, headers, received.get("Content-Type", JSON))
 
 

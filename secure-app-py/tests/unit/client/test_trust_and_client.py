@@ -367,7 +367,7 @@ async def test_other_service_is_reported(tmp_path: Path, server: str) -> None:
         SecureClient(node.url, "t", tls=node.cert) as store,
     ):
         node.responses = [json_response(200, '{"other":1}', Server=server)]
-        with pytest.raises(WrongService, match="not a secure-store node"):
+        with pytest.raises(WrongService, match=r"not (that of )?a secure-store node"):
             await store.get("k")
 
 

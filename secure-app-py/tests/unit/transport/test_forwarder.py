@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from types import SimpleNamespace
 
 import aiohttp
@@ -10,6 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from secure_store.api.pipeline.forwarding import _read_response
 from secure_store.transport.forwarder import Forwarder
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -35,6 +37,19 @@ async def test_replica_waits_while_its_link_is_up(monkeypatch: pytest.MonkeyPatc
         async with forwarder.request("POST", "/terraform/a", {}, b"{}") as response:
             assert response.status == 200
         await forwarder.stop()
+
+
+async def test_success_of_another_program_is_not_relayed() -> None:
+    async def respond(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"status": "ok"})
+
+    async with RawTestServer(respond) as stranger:
+        forwarder = Forwarder(STUB_TLS, lambda: str(stranger.make_url("")).rstrip("/"))
+        with pytest.raises(ApiError, match="Primary is not reached") as error:
+            async with forwarder.request("POST", "/set", {}, b"{}") as response:
+                await _read_response(response)
+        await forwarder.stop()
+    assert json.loads(error.value.to_json())["definite"] is False
 
 
 async def test_peer_is_unreachable_during_shutdown() -> None:
