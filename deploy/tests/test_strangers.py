@@ -1,4 +1,4 @@
-"""No client, command or forwarding node takes another program's response as a confirmation."""
+"""Tests that clients, commands and forwarding nodes reject another program's confirmations."""
 
 from __future__ import annotations
 

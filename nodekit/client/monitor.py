@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from .messages import Lane, Request, Safety
 from .nodes import Health, Node
-from .review import sending_service
+from .review import WrongService, review_response, sending_service
 from .runtime.stalls import measure_stall_s
 from .settings import Settings
 from .transport.transport import TICK_S, Exchange, Transport
@@ -151,6 +151,11 @@ class NodeMonitor:
             node.next_probe_s = now() + PROBE_INTERVAL_S
         response = exchange.response
         if response is not None:
+            # A proxy may serve the probe's path itself, so a probe never marks a node as foreign.
+            if node.health is Health.FOREIGN and isinstance(
+                review_response(self._settings.service, response), WrongService
+            ):
+                return
             sender = sending_service(response)
             if sender == self._settings.service or (sender is None and response.status < 500):
                 node.record_response(now(), now() - exchange.started_s)

@@ -34,6 +34,8 @@ class Health(enum.Enum):
     UP = enum.auto()
     FAILING = enum.auto()
     """Attempts fail immediately. They cost little, so the node is still tried, but last."""
+    FOREIGN = enum.auto()
+    """The server is not a node. It is tried last, until it responds as a node would."""
     SILENT = enum.auto()
     """The node does not respond. It gets only probes, unless no other node is up."""
 

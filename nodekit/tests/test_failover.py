@@ -320,6 +320,21 @@ async def test_other_service_fails_immediately_unless_a_node_responds(cluster):
 
 
 @simulated
+async def test_probes_restore_another_server_only_when_it_responds_as_a_node(cluster):
+    async def first_choice_after_probes():
+        for _ in range(3):
+            group.monitor.probe_unhealthy()
+            await asyncio.sleep(1)
+        return group.monitor.first_choice(cluster.urls[0]).url
+
+    group, cluster.server_names[0] = cluster.group(), "nginx"
+    response = await group.send(Request("POST", "/keepalive", Safety.IDEMPOTENT, b"{}"), LIMITS)
+    assert response.url == await first_choice_after_probes() == cluster.urls[1]
+    del cluster.server_names[0]
+    assert await first_choice_after_probes() == cluster.urls[0]
+
+
+@simulated
 async def test_stream_delivers_events_and_ends_when_its_node_goes_silent(cluster):
     group = cluster.group()
     _, events = await group.stream(STREAM, LIMITS)

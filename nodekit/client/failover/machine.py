@@ -177,7 +177,8 @@ class Failover:
         self.effects.append(effects.Close(attempt))
 
     def _note_misconfiguration(self, node: Node, error: MisconfiguredError) -> None:
-        self.effects.append(effects.Mark(node, Health.FAILING))
+        health = Health.FOREIGN if isinstance(error, WrongServiceError) else Health.FAILING
+        self.effects.append(effects.Mark(node, health))
         if node.is_configured and self.failures.misconfiguration is None:
             self.failures.misconfiguration = error
 
