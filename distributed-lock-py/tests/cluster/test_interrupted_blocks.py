@@ -81,14 +81,14 @@ async def test_timeout_in_a_reentered_block_affects_only_its_own_handle(async_cl
         assert await async_client.holders(name)
 
 
-async def test_closed_generator_is_not_lost(async_client, name):
+async def test_closed_generator_is_lost(async_client, name):
     async def steps():
         async with async_client.lock(name, ttl=60) as held:
             yield held
 
     async with aclosing(steps()) as generator:
         held = await anext(generator)
-    assert not held.lost
+    assert held.lost
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ class LockHandle:
 def _is_interruption(error: BaseException | None) -> bool:
     if isinstance(error, TimeoutError):  # `asyncio.timeout` converts its cancellation to this.
         error = error.__cause__
-    return error is not None and not isinstance(error, Exception | GeneratorExit)
+    return error is not None and not isinstance(error, Exception)
 
 
 Held = LockHandle
