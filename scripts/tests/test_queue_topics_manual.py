@@ -1,13 +1,22 @@
 """Run the examples on the queue's pages about HTTP, commands and Python as they are written."""
 
 import json
+import os
 import shutil
+import signal
 import sys
 import textwrap
 
 import pytest
 
 from scripts.tests.manual_pages import code_blocks, python_program
+from scripts.tests.releases import (
+    client_environment,
+    main_file_of,
+    send,
+    service_cluster,
+    start_recipe,
+)
 from scripts.tests.session_runner import SessionRunner
 from testkit.cluster import until
 
@@ -78,3 +87,43 @@ async def test_message_options_in_python(tmp_path):
         assert await consume_bodies("reminders") == ["server down", "lunch is ready"]
         assert await consume_bodies("orders") == ["created"]
         assert await consume_bodies("invoices") == [{"order": 17}]
+
+
+GATED_JOB = """
+import os, signal, sys, time
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
+def resize(body):
+    print("started", body)
+    while body == "created" and sys.argv[1] == "first" and not os.path.exists("gate"):
+        time.sleep(0.01)
+    with open("writes", "a") as writes:
+        print(sys.argv[1] if body == "probe" else body, file=writes)
+"""
+
+
+async def test_thread_example_keeps_a_group_in_order_at_ctrl_c(tmp_path):
+    example = python_program("queue-py/docs/python.md", "Process messages in threads")
+    worker, writes = tmp_path / "worker.py", tmp_path / "writes"
+    steps = ["created", "paid", "shipped"]
+    writes.touch()
+    async with service_cluster("queue", main_file_of("queue"), tmp_path) as cluster:
+        urls = ",".join(cluster.urls)
+        worker.write_text(GATED_JOB + example.replace("127.0.0.1:8000,127.0.0.1:8001", urls))
+        for body in steps:
+            await send(cluster, 0, "/produce", {"queue": "jobs", "body": body, "group_id": "order"})
+        options = {"cwd": tmp_path, "env": client_environment("queue", cluster, None)}
+
+        async def is_second_working():
+            await send(cluster, 0, "/produce", {"queue": "jobs", "body": "probe"})
+            return "second" in writes.read_text()
+
+        with start_recipe(worker, "first", **options) as first:
+            await first.wait_log("started created")
+            os.kill(first.pid, signal.SIGINT)
+            with start_recipe(worker, "second", **options):
+                await until(is_second_working)
+                (tmp_path / "gate").touch()
+                await first.wait()
+                await until(lambda: "shipped" in writes.read_text(), "the group is done")
+    assert [word for word in writes.read_text().split() if word in steps] == steps
