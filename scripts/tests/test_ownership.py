@@ -1,4 +1,4 @@
-"""No lock and no message has two owners who both believe in it.
+"""Tests that two workers never own one lock or message while `lost` is false for both.
 
 Each case runs a real worker, starts its successor, and then causes an event that could end the
 first worker's ownership. At each step, the first worker records whether the successor has started,

@@ -1,5 +1,6 @@
 """Run the examples on the queue's pages about HTTP, commands and Python as they are written."""
 
+import ast
 import json
 import os
 import shutil
@@ -9,6 +10,7 @@ import textwrap
 
 import pytest
 
+from message_queue import LeaseLost, QueueClient
 from scripts.tests.manual_pages import code_blocks, python_program
 from scripts.tests.releases import (
     client_environment,
@@ -18,7 +20,7 @@ from scripts.tests.releases import (
     start_recipe,
 )
 from scripts.tests.session_runner import SessionRunner
-from testkit.cluster import until
+from testkit.cluster import until, until_blocking
 
 pytestmark = [
     pytest.mark.full,
@@ -127,3 +129,29 @@ async def test_thread_example_keeps_a_group_in_order_at_ctrl_c(tmp_path):
                 await first.wait()
                 await until(lambda: "shipped" in writes.read_text(), "the group is done")
     assert [word for word in writes.read_text().split() if word in steps] == steps
+
+
+async def test_long_job_example_stops_at_a_loss(tmp_path):
+    example = python_program("queue-py/docs/python.md", "Run a long job")
+    code = compile(example, "<manual>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    resized = []
+
+    def resize(picture):
+        resized.append(picture)
+        cluster.pause(0)
+        cluster.pause(1)
+        until_blocking(lambda: message.lost, "the lease has run out")
+
+    async with (
+        service_cluster("queue", main_file_of("queue"), tmp_path) as cluster,
+        QueueClient(cluster.urls) as client,
+    ):
+        await client.produce("albums", ["cat.png", "dog.png"])
+        message = await anext(client.consume("albums", visibility=2))
+        with pytest.raises(LeaseLost):
+            await eval(code, {"message": message, "resize": resize})  # noqa: S307 - our manual
+        cluster.resume(0)
+        cluster.resume(1)
+        async with await anext(client.consume("albums")) as redelivered:
+            assert redelivered.id == message.id
+    assert resized == ["cat.png"]

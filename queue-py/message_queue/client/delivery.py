@@ -202,7 +202,7 @@ class Delivery:
 
     @property
     def remaining_s(self) -> float:
-        """For how long the job is certain to be the message's only consumer. 0 means a loss.
+        """The time for which no other consumer can receive the message, or 0 after a loss.
 
         After the application has settled the message, the end of the lease is no longer a loss.
         """

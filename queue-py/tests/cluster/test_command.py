@@ -182,6 +182,30 @@ async def test_worker_continues_after_a_message_cannot_be_settled(cluster: Clust
     assert b"was lost" in errors
 
 
+async def test_worker_lets_a_lost_message_without_a_group_finish(cluster: Cluster) -> None:
+    async with cluster.client(0) as client:
+        await put(client, "/queues/ungrouped", {"visibility_ms": 2000})
+    await run(cluster, "send", "ungrouped", "job")
+    script = (
+        "import os, sys, time; print('started', flush=True)\n"
+        "while not os.path.exists(sys.argv[1]): time.sleep(0.01)\n"
+        "print('finished')"
+    )
+    gate = cluster.root / "ungrouped-gate"
+    job = (sys.executable, "-c", script, str(gate))
+    worker = await spawn(cluster, "work", "ungrouped", "--idle=0.1", "--", *job)
+    await worker.stdout.readline()
+    cluster.pause(0)
+    try:
+        await worker.stderr.readuntil(b"the lease was lost, but the command continues")
+    finally:
+        cluster.resume(0)
+    gate.touch()
+    output, _ = await worker.communicate()
+    assert (worker.returncode, output.split()) == (0, [b"finished"])
+    assert await rows(cluster, "peek", "ungrouped") == []
+
+
 @pytest.mark.parametrize("option", ["--retry=nan", "--retry=inf", "--idle=nan"])
 async def test_worker_rejects_durations_that_are_not_finite(cluster: Cluster, option: str) -> None:
     assert (await run(cluster, "work", option, "jobs", "--", "program")).exit_code == 2
