@@ -319,8 +319,9 @@ class QueueClient(Blocking[client.QueueClient]):
         # The background loop would keep the connections open forever. The garbage collector may
         # run on any thread, including that loop's, so this must not wait.
         forking.check()
-        if self._client is not None and not sys.is_finalizing():
-            Pending(shared_loop(), self._client.close()).start()
+        if not sys.is_finalizing():
+            if self._client is not None:
+                Pending(shared_loop(), self._client.close()).start()
             sigterm_handler.remove_user(self)
 
     def inner(self) -> client.QueueClient:

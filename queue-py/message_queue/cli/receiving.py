@@ -244,7 +244,8 @@ def work(
     The worker outlasts outages. If it loses a message's lease or cannot acknowledge the message, it
     prints a warning, and the message may be delivered again. COMMAND is allowed to finish, unless
     the message has a group. To keep the group's order, such a command receives SIGTERM when a tenth
-    of the lease is left, and SIGKILL just before the lease ends.
+    of the lease is left, and SIGKILL just before the lease ends. If the message was purged or
+    nacked by another program, the command is killed as soon as the worker detects that.
 
     A stop signal is forwarded to the running commands. Messages that they do not finish return to
     the queue. Only COMMAND itself receives signals. Its descendants are terminated after it has

@@ -71,8 +71,8 @@ class RoutedSubscription(Protocol):
     def follow(self, link: Link) -> None:
         """Move the subscription to `link`, unless it is already there."""
 
-    def on_item(self, item: Reply) -> None:
-        """Handle a delivery, or the rejection of the subscription."""
+    def on_item(self, item: Reply, leased_ms: int) -> None:
+        """Handle a delivery that was sent after `leased_ms`, or the subscription's rejection."""
 
     def fail(self, error: QueueError) -> None:
         """End the subscription with an error."""
@@ -513,7 +513,7 @@ class StreamConnection:
                 log.info("%s cannot serve a subscription: %s", link.node.url, item.body)
                 self._avoid(self._routes[subscription.partition], link)
             else:
-                subscription.on_item(item)
+                subscription.on_item(item, link.echoed_ms)
         if self._blocked:
             for route in list(self._blocked):
                 self._update(route)

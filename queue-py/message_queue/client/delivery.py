@@ -9,8 +9,8 @@ redeliveries, so most messages need no extra request. The server cannot determin
 concurrent handlers has caused a crash, so a suspect message runs alone on its last attempt.
 
 A redelivery of a message that the client is still processing only replaces the receipt. If messages
-stayed unread while the event loop was blocked, the client confirms their leases before it starts
-them.
+were delayed in the network, or stayed unread while the event loop was blocked, the client confirms
+their leases before it starts them.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class Delivery:
         self.is_abandoned = False
         """Whether the client returns the message although its job may still be running."""
         self.was_seen_lost = False
-        """The value that the application last read from `Message.lost`."""
+        """Whether `Message.lost` has been true for the application. This is never reset."""
         self.is_removed = False
         """Whether the message was removed while its lease was valid, for example by a purge."""
         self._subscription = subscription
@@ -204,15 +204,18 @@ class Delivery:
     def remaining_s(self) -> float:
         """The time for which no other consumer can receive the message, or 0 after a loss.
 
-        After the application has settled the message, the end of the lease is no longer a loss.
+        After the application has settled the message, the end of the lease is no longer a loss. A
+        forked child does not see its parent's extensions, so it cannot judge the lease.
         """
         if self.lost or self.is_removed or self.is_abandoned:
             return 0.0
+        if self.settled or self.session.is_inherited:
+            return math.inf
         until_ms = max(
             self.leased_until_ms - DRIFT_SHARE * self.visibility_ms,
             self.extended_until_ms - DRIFT_SHARE * self._extension_ms,
         )
-        return math.inf if self.settled else max(0, until_ms - monotonic_ms()) / 1000
+        return max(0, until_ms - monotonic_ms()) / 1000
 
     def on_receipt_rejected(self, reply: Reply) -> None:
         """Set `is_removed` or `lost`, after a 404 or 409 for an extension, a nack or a release.

@@ -99,13 +99,6 @@ class LeaseKeeper:
         self._connection: StreamConnection | None = None
         self._client_loop = asyncio.get_running_loop()
         self._client_context = copy_context()
-        self.awake_ms = self._last_probe_ms = monotonic_ms()
-        """A recent time at which the client's event loop was known to be responsive.
-
-        Data that the loop reads now arrived after this time, so it is a lower bound for the start
-        of a newly delivered lease.
-        """
-        self._probe_pending = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wake = asyncio.Event()
         self._to_settle: deque[tuple[int, dict[str, Any]]] = deque()
@@ -182,7 +175,6 @@ class LeaseKeeper:
                 # leases are not extended.
                 if self._client_loop.is_running():
                     self._extend_all(monotonic_ms())
-                    self._probe_client_loop()
                 await wait_for_event(self._wake, self._poll_interval_s)
                 self._wake.clear()
             # Disconnect first, or the returned messages would be delivered to this client again.
@@ -219,21 +211,6 @@ class LeaseKeeper:
             if due_ms <= now_ms and has_lease and message not in self._extending:
                 self._extending.add(message)
                 self._spawn(self._extend(message))
-
-    def _probe_client_loop(self) -> None:
-        """Schedule a callback on the client's loop, to learn when that loop is responsive."""
-        if not self._probe_pending:
-            self._probe_pending = True
-            with suppress(RuntimeError):  # The loop has just been closed.
-                self._client_loop.call_soon_threadsafe(self._on_probe, context=self._client_context)
-
-    def _on_probe(self) -> None:
-        # The loop may run this callback before it reads data that arrived while it was blocked, so
-        # the current time is no lower bound for that data. The loop has polled its sockets since
-        # the previous probe, so all unread data arrived after that one.
-        self.awake_ms = self._last_probe_ms
-        self._last_probe_ms = monotonic_ms()
-        self._probe_pending = False
 
     def _settle_all(self) -> None:
         while self._to_settle:

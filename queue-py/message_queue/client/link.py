@@ -7,6 +7,10 @@ of the event loop iteration.
 A link that is in use pings its node whenever the node has been quiet. The link is *late* if the
 response takes much longer than the node's usual round trip. The `websockets` package implements the
 protocol without I/O, so no task is involved in sending or receiving a frame.
+
+A delivery can wait in the network or in a blocked client's socket while its lease runs. Each ping
+therefore contains the time at which it was sent, and the pong returns it. The node has sent all
+later deliveries after that time, so the client counts their leases from it.
 """
 
 from __future__ import annotations
@@ -36,6 +40,7 @@ from message_queue.client.items import (
     Reply,
     decode_frame,
 )
+from message_queue.clock import monotonic_ms
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Node
 from message_queue.vendor.nodekit.client.runtime import forking
@@ -50,6 +55,9 @@ BUSY_PING_S = 0.25
 """How long a node may be quiet before it is pinged, while a request waits for its response."""
 IDLE_PING_S = 0.75
 """The same for a link that has only subscriptions."""
+PINGS_PER_LEASE = 6
+"""A link with subscriptions is pinged at least this often per lease, even if it is not quiet."""
+MAX_PING_INTERVAL_MS = 1000
 DEAD_AFTER_S = 10.0
 """How long a ping may stay without a response before the link is closed."""
 MAX_FRAME_ITEMS = 500
@@ -57,6 +65,7 @@ MAX_FRAME_BYTES = 512 * 1024
 MAX_INCOMING_FRAME_BYTES = 64 << 20
 DISCONNECT_TIMEOUT_S = 1.0
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
+_TIME_BYTES = 8
 _GREETING_BYTES = len(b"HTTP/1.1 101")
 _OUTDATED_NODE = "the node runs release 0.4.0 or earlier: upgrade it, or use its release's client"
 _NO_SUBPROTOCOL = f"a proxy has removed the Sec-WebSocket-Protocol header, or {_OUTDATED_NODE}"
@@ -83,6 +92,8 @@ class NotHttp(ConnectionAbortedError):
 
 class CreditSource(Protocol):
     """The part of a subscription that a link uses."""
+
+    visibility_ms: int
 
     def take_credit_item(self) -> bytes | None:
         """Return an item with the credit that was freed since the last call, or None."""
@@ -114,6 +125,7 @@ class Link(Receiver):
         subscriptions: The subscriptions on this link, by `cid`.
         close_code: The code with which the node closed the connection, if it did.
         frames: The number of data frames sent so far.
+        echoed_ms: The monotonic time at which the latest answered ping was sent.
     """
 
     def __init__(self, node: Node, listener: LinkListener) -> None:
@@ -127,6 +139,7 @@ class Link(Receiver):
         self.is_late = self.is_lost = False
         self.close_code: int | None = None
         self.frames = 0
+        self.echoed_ms = self._pinged_ms = monotonic_ms()
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._generation = forking.generation()
@@ -365,6 +378,8 @@ class Link(Receiver):
             if frame.fin:
                 fragments, self._fragments = self._fragments, []
                 self._dispatch(decode_frame(b"".join(fragments)))
+        elif frame.opcode is Opcode.PONG and len(frame.data) == _TIME_BYTES:  # Or unsolicited.
+            self.echoed_ms = min(self._pinged_ms, int.from_bytes(frame.data))
         elif frame.opcode is Opcode.CLOSE and self._protocol.close_rcvd is not None:
             self.close_code = self._protocol.close_rcvd.code
 
@@ -420,18 +435,30 @@ class Link(Receiver):
             self._quiet_s = 0.0
             return
         self._quiet_s += elapsed_s
+        age_ms = monotonic_ms() - self._pinged_ms
+        if any(
+            age_ms >= min(subscription.visibility_ms / PINGS_PER_LEASE, MAX_PING_INTERVAL_MS)
+            for subscription in self.subscriptions.values()
+        ):
+            self.ping()
         if self._ping_sent_s is None:
             ping_after_s = BUSY_PING_S if self.pending else IDLE_PING_S
-            if self._quiet_s >= ping_after_s and self._protocol.state is State.OPEN:
+            if self._quiet_s >= ping_after_s:
                 self._ping_sent_s, self._quiet_s = self._loop.time(), 0.0
-                self._protocol.send_ping(b"")
-                self._write()
+                self.ping()
         elif self._quiet_s >= DEAD_AFTER_S:
             self._fail(TimeoutError())
         elif self._quiet_s >= self.node.late_s and not self.is_late:
             log.info("%s has not responded for %.1f s", self.node.url, self._quiet_s)
             self.is_late = True
             self._listener.on_change(self)
+
+    def ping(self) -> None:
+        """Send a ping with the current time, ahead of the batched items."""
+        if self._protocol.state is State.OPEN:
+            self._pinged_ms = monotonic_ms()
+            self._protocol.send_ping(self._pinged_ms.to_bytes(_TIME_BYTES))
+            self._write()
 
     def _on_sign_of_life(self) -> None:
         quiet_s, self._quiet_s = self._quiet_s, 0.0

@@ -97,23 +97,23 @@ class Message(AsyncOnly):
 
         This is true in each of these cases:
 
-        * The lease has run out on this client's clock, for example during a long outage. It becomes
-          false again if the cluster then extends the lease or delivers the message to this client.
+        * The lease has run out on this client's clock, for example during a long outage.
         * The cluster has rejected an extension or an ack.
         * The client returns the message although a thread or a subprocess may still work on it.
-          That happens when the block is canceled, interrupted or ended by a `TimeoutError`, and
-          when the client, its event loop or the program ends.
+          That happens when the block is canceled or interrupted, when it raises a `TimeoutError` or
+          an `ExceptionGroup`, and when the client, its event loop or the program ends.
         * The message was removed, for example by a purge. Settling or extending it then raises no
           error.
 
-        If the last value that the job has read is true, the job may have stopped early. The end of
+        Once this has returned true, it stays true, and the job may have skipped work. The end of
         the block then returns the message and raises `LeaseLost`, instead of acking it. If the job
         has finished nevertheless, call `ack`, which succeeds if the cluster still accepts it.
 
-        A forked child does not see its parent's extensions, so there the lease always runs out.
+        A forked child detects no loss, so check this in the process that received the message.
         """
-        self._delivery.was_seen_lost = is_lost = not self._delivery.remaining_s
-        return is_lost
+        if not self._delivery.remaining_s:
+            self._delivery.was_seen_lost = True
+        return self._delivery.was_seen_lost
 
     @property
     def topic(self) -> str | None:
@@ -284,8 +284,8 @@ class Message(AsyncOnly):
         elif not isinstance(error, Exception):  # An outage must not hold up the program's exit.
             delivery.abandon_in_background(describe_failure(error), has_failed=True)
         else:
-            # A timeout ends only the wait for a thread or a subprocess, and not its work.
-            delivery.is_abandoned |= isinstance(error, TimeoutError)
+            # A timeout or a task group ends only the wait for a thread, and not its work.
+            delivery.is_abandoned |= isinstance(error, TimeoutError | ExceptionGroup)
             now_s = asyncio.get_running_loop().time()
             delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:

@@ -93,6 +93,7 @@ class Subscription:
             "consumer": self._consumer.number,
         }
         link.subscriptions[self._cid] = self
+        link.ping()  # The first deliveries' leases are counted from this ping.
         link.send_item(encode(item))
 
     def _leave_link(self) -> None:
@@ -137,8 +138,8 @@ class Subscription:
 
     # --- Messages ---------------------------------------------------------------------------------
 
-    def on_item(self, item: Reply) -> None:
-        """Handle a delivery, or the rejection of the subscription."""
+    def on_item(self, item: Reply, leased_ms: int) -> None:
+        """Handle a delivery that was sent after `leased_ms`, or the subscription's rejection."""
         if item.messages is None:
             # An error with `subscription` instead of `cid` is temporary, and the node retries.
             if item.status >= 400 and item.subscription is None:
@@ -150,7 +151,7 @@ class Subscription:
         batch = None
         if item.receipt is not None and len(item.messages) > 1:
             batch = DeliveryBatch(self, item.receipt, len(item.messages))
-        held, leased_ms = self.session.held, self.session.lease_keeper.awake_ms
+        held = self.session.held
         for raw in item.messages:
             fields = delivered_decoder.decode(raw)
             existing = held.get(fields.id)

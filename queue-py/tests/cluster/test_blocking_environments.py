@@ -142,6 +142,14 @@ async def main():
 
 asyncio.run(main())
 """
+JOB_IN_CHILD = """
+client.produce(queue, 0)
+with next(client.consume(queue, visibility=2)) as message:
+    if (pid := os.fork()) == 0:
+        time.sleep(2.1)  # The lease that the child has inherited runs out.
+        os._exit(message.lost)
+    assert os.waitpid(pid, 0)[1] == 0
+"""
 CLOSE_IN_BLOCK = """
 client.produce_many(queue, [1, 2])
 for message in client.consume(queue):
@@ -315,6 +323,8 @@ with client:
 assert is_default()
 QueueClient(url).produce(queue, 0)
 assert is_default()
+QueueClient(url)
+assert is_default()
 """
 POOL_IN_A_C_CALL = """
 import hashlib, multiprocessing
@@ -465,3 +475,8 @@ async def test_consume_keeps_a_signal_handler_of_gevent(cluster: Cluster) -> Non
 @pytest.mark.parametrize("queue", SIGNAL_HANDLERS)
 async def test_client_leaves_the_signal_handlers_alone(cluster: Cluster, queue: str) -> None:
     assert await run(cluster, queue, SIGNAL_HANDLERS[queue]) == 0
+
+
+async def test_forked_child_reports_no_false_loss(cluster: Cluster) -> None:
+    assert await run(cluster, "child-job", JOB_IN_CHILD) == 0
+    assert await counts(cluster, "child-job") == (0, 0)

@@ -75,7 +75,7 @@ def test_short_outage_is_no_loss(tmp_path, start_s):
     assert run_job(tmp_path, job) == (0, 0, 0)
 
 
-@pytest.mark.parametrize("ending", ["unchecked", "ack", "recovered"])
+@pytest.mark.parametrize("ending", ["unchecked", "ack"])
 def test_finished_job_is_acked_after_a_long_outage(tmp_path, ending):
     async def job(world, message):
         async with message:
@@ -85,11 +85,8 @@ def test_finished_job_is_acked_after_a_long_outage(tmp_path, ending):
             world.net.heal()
             if ending == "ack":
                 await message.ack()
-            elif ending == "recovered":
-                await asyncio.sleep(10)
-                assert not message.lost
         await asyncio.sleep(20)
-        assert not message.lost
+        assert message.lost == (ending == "ack")
 
     assert run_job(tmp_path, job) == (0, 0, 0)
 
@@ -103,6 +100,7 @@ def test_job_that_stops_early_is_not_acked(tmp_path, cleanup_s):
             assert message.lost
             world.net.heal()
             await asyncio.sleep(cleanup_s)  # Meanwhile, the cluster may extend the lease again.
+            assert message.lost
 
     async def job(world, message):
         with pytest.raises(LeaseLost):
@@ -119,6 +117,7 @@ def test_job_that_stops_early_is_not_acked(tmp_path, cleanup_s):
         (KeyboardInterrupt, True),
         (SystemExit(1), True),
         (TimeoutError, True),
+        (ExceptionGroup("a task group", [ConnectionError()]), True),
         (ConnectionError, False),
     ],
 )
@@ -145,6 +144,28 @@ def test_automatic_extension_keeps_an_explicit_one(tmp_path, delay_s):
         assert message.lost
 
     run_job(tmp_path, job, visibility=3)
+
+
+@pytest.mark.parametrize("stall_s", [3, 6])
+def test_time_in_the_network_counts_toward_the_lease(tmp_path, stall_s):
+    async def scenario(world):
+        async def work():
+            async for message in world.client().consume("jobs", prefetch=1, visibility=5):
+                messages.append(message)
+                disconnect(world)
+
+        messages = []
+        world.program("worker").run(work())
+        await world.sleep(3)
+        disconnect(world)
+        world.loop.call_later(stall_s, world.net.heal)
+        await world.produce("jobs", 1)
+        await start_rival(world)
+        await world.sleep(1.5)
+        # A message whose lease has ended on the way is never started.
+        assert [message.lost for message in messages] == [True] * (stall_s < 5)
+
+    simulate(1, tmp_path, scenario)
 
 
 def test_shorter_extension_brings_the_loss_forward(tmp_path):

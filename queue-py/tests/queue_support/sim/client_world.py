@@ -24,7 +24,7 @@ import pytest
 
 from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
-from message_queue.client import QueueClient, delivery, leases
+from message_queue.client import QueueClient, delivery, leases, link
 from message_queue.client.leases import LeaseKeeper
 from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.server import HttpServer, ProtocolFactory
@@ -196,7 +196,7 @@ def simulate(
         world = World(loop, rng, root, initial_nodes)
         with simulated_environment(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
             patch.setattr(LeaseKeeper, "start", lambda keeper: world.start_lease_thread(keeper))
-            for module in (delivery, leases):
+            for module in (delivery, leases, link):
                 patch.setattr(module, "monotonic_ms", lambda: int(loop.time() * 1000))
             for machine in world.machines:
                 machine.start()
