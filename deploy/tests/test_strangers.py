@@ -189,6 +189,36 @@ async def test_write_that_must_not_be_repeated_has_an_unknown_outcome(clusters, 
             assert await result_of(client.clear(name)) == 1  # This call avoids the stranger.
 
 
+@each_style
+@pytest.mark.parametrize(
+    ("service", "write"),
+    [
+        ("cache", lambda client: client.set("a", 1)),
+        ("cache", lambda client: client.clear("a")),
+        ("secure", lambda client: client.create_token("a")),
+    ],
+)
+async def test_any_write_reports_a_wrong_only_url(clusters, root, service, write, is_blocking):
+    with stranger_for(service, OK, root) as stranger:
+        call = caller(service, is_blocking, [stranger.url], root / service)
+        with pytest.raises(import_module(LAYOUTS[service].package).WrongService):
+            await call(write)
+
+
+@each_style
+@pytest.mark.parametrize("status", [404, 405, 409])
+async def test_error_of_a_stranger_confirms_no_release(clusters, root, is_blocking, status):
+    name, cluster = new_name(), clusters["lock"]
+    with run_stranger(None) as first, run_stranger(None) as second:
+        first.upstream = second.upstream = cluster.url
+        async with connect("lock", is_blocking, [first.url, second.url], root) as client:
+            lock = client.lock(name, ttl=3600)
+            assert await result_of(lock.acquire())
+            first.answer = Answer(status, b'{"error": "No"}')
+            await result_of(lock.release())
+            assert await result_of(client.holders(name)) == []
+
+
 def minimal_bodies(document, schema):
     """Yield a body with only the required fields for each variant and status of a schema."""
     if "$ref" in schema:
@@ -292,10 +322,11 @@ def test_command_reports_no_success(environment, root, import_path, service, com
     [
         OK,
         Answer(409, b'{"error": "Conflict"}'),
+        Answer(404, b'{"error": "Not found"}'),
         # A follower of release 0.7.0 relays the response under its own name.
         Answer(200, OK.body, (("Server", "lock_manager"), ("X-Forwarded-To", "http://leader"))),
     ],
-    ids=["ok", "conflict", "relayed"],
+    ids=["ok", "conflict", "not-found", "relayed"],
 )
 async def test_holder_renews_at_a_node(clusters, root, is_blocking, answer):
     name, cluster = new_name(), clusters["lock"]

@@ -16,8 +16,9 @@ The following rules hold for the clients of all services, in addition to those i
 ## Results and errors
 
 * The `repr` of a result omits tokens, message bodies, and the values of the cache and the store.
-* A success without the service's `Server` header counts only if its body has the fields that a node
-  sends. The same holds for a response that one node has relayed from another.
+* If the response to a write, a renewal or a read of data lacks the service's `Server` header, it
+  counts as a success only if its body has the fields that a node sends. The same holds for a
+  response that one node has relayed from another.
 * A proxy's own 401, 403 or 413 page raises the same exception as that status from a node.
 
 ## Failover

@@ -81,6 +81,16 @@ async def test_timeout_in_a_reentered_block_affects_only_its_own_handle(async_cl
         assert await async_client.holders(name)
 
 
+async def test_failed_task_group_is_a_loss(async_client, name):
+    async def fail():
+        raise ValueError
+
+    with pytest.raises(ExceptionGroup):
+        async with async_client.lock(name, ttl=60) as held, asyncio.TaskGroup() as group:
+            group.create_task(fail())
+    assert held.lost
+
+
 async def test_closed_generator_is_lost(async_client, name):
     async def steps():
         async with async_client.lock(name, ttl=60) as held:
@@ -93,7 +103,7 @@ async def test_closed_generator_is_lost(async_client, name):
 
 @pytest.mark.parametrize(
     ("error", "is_lost"),
-    [(KeyboardInterrupt, True), (SystemExit, True), (ValueError, False), (TimeoutError, False)],
+    [(KeyboardInterrupt, True), (SystemExit, True), (ValueError, False), (TimeoutError, True)],
 )
 def test_only_an_interruption_marks_a_blocking_hold_as_lost(
     client, name, handles, lost_at_release, error, is_lost, caplog

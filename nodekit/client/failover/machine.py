@@ -139,7 +139,10 @@ class Failover:
         """Handle a response that is not from a node of the service."""
         self._finish(attempt, now_s)
         node = attempt.node
-        self._note_misconfiguration(node, WrongServiceError(f"{node.url}: {verdict.reason}"))
+        error = WrongServiceError(f"{node.url}: {verdict.reason}", definite=verdict.definite)
+        self._note_misconfiguration(node, error)
+        if self._request.safety is Safety.ONCE and not verdict.definite and len(self._nodes) == 1:
+            raise error  # The request cannot be repeated, and the only URL is wrong.
         self._record_failure(node, verdict.reason, now_s, definite=verdict.definite)
 
     def on_error(self, attempt: Exchange, now_s: float) -> None:

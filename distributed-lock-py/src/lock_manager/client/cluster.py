@@ -78,11 +78,8 @@ class Cluster(NodeGroup):
             return review.retry_later(response, is_from_node=is_from_node)
         if is_from_node or response.status == 200:
             return None
-        node = self.nodes.find(response.url)
-        is_configured = node is not None and node.is_configured
-        is_decision = "error" in response.fields() and (
-            is_configured or response.status not in (404, 405)
-        )
+        # A node has all routes that the client uses.
+        is_decision = "error" in response.fields() and response.status not in (404, 405)
         return None if is_decision else review.not_a_node(self.settings.service, response)
 
     async def post(

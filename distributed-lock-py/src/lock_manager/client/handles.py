@@ -95,16 +95,14 @@ class LockHandle:
 
     def _mark_if_interrupted(self, error: BaseException | None) -> None:
         """Report a loss if `error` may end the block while a thread is still doing its work."""
-        if _is_interruption(error) and self._claim is not None:
+        # A timeout or a task group ends only the wait for a thread, and not its work.
+        is_interruption = error is not None and (
+            isinstance(error, TimeoutError | ExceptionGroup) or not isinstance(error, Exception)
+        )
+        if is_interruption and self._claim is not None:
             self._was_interrupted = True
             if len(self._claim.holds) == 1:  # Otherwise the lock stays held.
                 self._claim.report_change()
-
-
-def _is_interruption(error: BaseException | None) -> bool:
-    if isinstance(error, TimeoutError):  # `asyncio.timeout` converts its cancellation to this.
-        error = error.__cause__
-    return error is not None and not isinstance(error, Exception)
 
 
 Held = LockHandle
