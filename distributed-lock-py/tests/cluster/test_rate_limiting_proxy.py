@@ -16,6 +16,9 @@ from lock_manager.client.blocking_session import MAX_CLEANUP_REQUESTS
 
 pytestmark = pytest.mark.full
 
+# With this header, the client accepts the same body for every route.
+NODE_HEADERS = {"Server": "lock_manager"}
+
 
 async def test_long_retry_after_causes_no_busy_loop():
     arrivals, was_retried = defaultdict(list), asyncio.Event()
@@ -27,7 +30,7 @@ async def test_long_retry_after_causes_no_busy_loop():
         if request.path == "/keepalive":
             was_retried.set()
         grant = {"status": "acquired", "lock_name": "a", "fencing_token": 1, "expires_in_ms": 9000}
-        return web.json_response(grant)
+        return web.json_response(grant, headers=NODE_HEADERS)
 
     application = web.Application()
     application.router.add_route("*", "/{path}", handle)
@@ -55,7 +58,7 @@ async def test_cleanups_are_not_all_sent_at_the_same_time():
             in_flight.discard(name)
             released.add(name)
         grant = {"status": "acquired", "lock_name": name, "fencing_token": 1, "expires_in_ms": None}
-        return web.json_response(grant)
+        return web.json_response(grant, headers=NODE_HEADERS)
 
     def acquire_and_close(url):
         client = blocking.LockClient(url)
