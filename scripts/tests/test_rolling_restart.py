@@ -14,7 +14,7 @@ from nodekit.peers.connections import STARTUP_GRACE_S
 from testkit.cluster import until
 from testkit.fault_table import outages, routine_cluster
 from testkit.fault_table.routine_cluster import CLUSTER_TYPES, RoutineCluster
-from testkit.fault_table.workloads import CLUSTER_SIZE, ROOT, WITNESS, WORKLOADS, Session
+from testkit.fault_table.workloads import CLUSTER_SIZE, ROOT, WITNESS, WORKLOADS, Session, get_json
 from testkit.preload import DATA_SETS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -36,6 +36,12 @@ class Pair(CLUSTER_TYPES["secure"]):
         """Make a node the replica, because the primary is never safe to stop."""
         if await self.find_main() == index:
             replica = self.next_after(index)
+
+            async def is_replicating() -> bool:
+                status = await get_json(self.cluster, index, "/status")
+                return status.get("link") == "live" and status["apart"] is None
+
+            await until(is_replicating, "the replica to catch up")
             await super().wait_safe_to_stop(replica)
             await self.commands.run(f"promote --url {self.cluster.url(replica)}")
         await super().wait_safe_to_stop(index)
