@@ -73,6 +73,9 @@ EXCLUSIONS = {
     "0.5.0/sim/test_client_sessions.py::test_sessions_wait_for_the_upgrade_of_all_members": (
         "The server's handshake.RULES_VERSION no longer exists. The test imitates nodes of 0.4.0."
     ),
+    "0.7.0/cluster/test_rate_limiting_proxy.py::test_cleanups_are_not_all_sent_at_the_same_time": (
+        "Its server is no node, and responds to a release with a grant, which confirms nothing."
+    ),
 }
 
 
