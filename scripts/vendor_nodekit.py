@@ -21,6 +21,7 @@ NOT_SHIPPED = frozenset({"tests", "bench", "README.md", "__pycache__"})
 # testkit can be installed on its own, so it gets copies of the modules that it needs.
 LAYOUTS = Path("cli/layouts.py")
 LISTENERS = Path("system/listeners.py")
+TASKS = Path("system/tasks.py")
 PROCESS_CONTROL = Path("system/process_control.py")  # No service imports it or gets a copy.
 
 
@@ -42,6 +43,7 @@ def expected_copies() -> dict[Path, dict[Path, bytes]]:
         Path("__init__.py"): files[Path("__init__.py")],
         Path(LAYOUTS.name): files[LAYOUTS],
         Path(LISTENERS.name): files[LISTENERS],
+        Path(TASKS.name): files[TASKS],
         Path(PROCESS_CONTROL.name): files.pop(PROCESS_CONTROL),
     }
     copies = {ROOT / package / "vendor" / "nodekit": files for package in SERVICE_PACKAGES}

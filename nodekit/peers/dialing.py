@@ -19,9 +19,12 @@ async def open_stream(
 ) -> OutgoingStream:
     """Connect to a peer, or raise `OSError`. A DNS lookup does not count toward the timeout."""
     loop = asyncio.get_running_loop()
-    host, port = url.hostname or "", url.port or 0
     is_uvloop, is_secure = not isinstance(loop, asyncio.BaseEventLoop), url.scheme == "https"
-    addresses = await resolve(host, port)
+    try:
+        host, port = url.hostname or "", url.port or 0
+        addresses = await resolve(host, port)
+    except ValueError as error:
+        raise OSError(f"invalid address: {error}") from None
 
     async def connect() -> OutgoingStream:
         target: dict[str, Any] = {"host": host, "port": port}

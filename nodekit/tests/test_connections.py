@@ -32,6 +32,7 @@ from nodekit.peers.handshake import (
     decode_first_frame,
 )
 from nodekit.peers.proofs import LinkProofs
+from nodekit.system import tasks
 from nodekit.tests.support import Counters, send_raw, serving, wait_until
 from nodekit.tests.test_tls import make_certificate, save_pem
 from testkit.cluster import Reservation
@@ -408,26 +409,28 @@ async def test_address_of_another_node_is_forgotten(monkeypatch: pytest.MonkeyPa
         assert len(one.rejections) == 1
 
 
-async def test_dialing_continues_after_an_unexpected_error() -> None:
+async def test_invalid_url_counts_as_a_failed_attempt() -> None:
     one, two = Peer("one"), Peer("two")
     async with one.serving(), two.serving():
-        one.links.connect({"two": ("http://127.0.0.1:port", two.url)})  # Raises ValueError.
+        one.links.connect({"two": ("http://127.0.0.1:port", "http://a..b:1", two.url)})
         await wait_until(lambda: "two" in one.links.outgoing)
 
 
 @pytest.mark.parametrize("name", ["on_rejected", "diagnose", "on_connect_failed"])
 async def test_dialing_continues_after_a_callback_fails(
-    name: str, caplog: pytest.LogCaptureFixture
+    name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(tasks, "MIN_RESTART_DELAY_S", 0.01)
     callback = mock.Mock(side_effect=ValueError("a bug"))
     callbacks: dict[str, Any] = {name: callback}
     one, two = Peer("one", **callbacks), Peer("two")
     two.cluster = "another"
     async with pair(one, two):
-        await wait_until(lambda: callback.call_count >= 2)
+        await wait_until(lambda: callback.call_count >= 3)
+        assert "two" in one.links.missing
         two.cluster = "one"
         await wait_until(lambda: "two" in one.links.outgoing)
-    assert caplog.text.count("ValueError: a bug") == 1
+    assert "ValueError: a bug" in caplog.text
 
 
 async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:

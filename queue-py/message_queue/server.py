@@ -79,6 +79,7 @@ from message_queue.vendor.nodekit.observability.common_metrics import CommonMetr
 from message_queue.vendor.nodekit.observability.health_log import HealthLog
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 from message_queue.vendor.nodekit.system import process, remedies, systemd
+from message_queue.vendor.nodekit.system.tasks import run_restarting
 
 log = logging.getLogger(__name__)
 
@@ -222,8 +223,8 @@ async def start_node(
         retain_freed_memory()
         node.start()
         node.links.start()
-        node.spawn(node.membership.discover_peers(client_ssl))
-        node.spawn(service.apply_declarations())
+        node.spawn(run_restarting("discovery", partial(node.membership.discover_peers, client_ssl)))
+        node.spawn(run_restarting("--queues_file", service.apply_declarations))
         _log_start(config)
 
         # 7. Serve until a signal arrives or a fault halts the node.

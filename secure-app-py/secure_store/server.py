@@ -285,8 +285,8 @@ def running_tasks(
         start_restarting("certificates", partial(reload_certificates, node.tls)),
         start_restarting("origin", node.disk.mark_original_when_verified),
         start_restarting("keys", partial(lost_files.watch_keys, config, keyring, node.disk.files)),
-        halting("contacting the peer", node.on_fatal).spawn(
-            inquire_periodically(inquiries, node.directory.inquiry_urls)
+        start_restarting(
+            "inquiries", partial(inquire_periodically, inquiries, node.directory.inquiry_urls)
         ),
         start_restarting("clock", partial(run_clock, node.clock, config.data_dir)),
         start_restarting("disk scan", partial(node.disk.scan_forever, keyring, database.row_index)),

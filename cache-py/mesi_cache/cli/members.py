@@ -18,7 +18,6 @@ from mesi_cache.vendor.nodekit.cli.members.adapter import (
     NotMemberError,
     strip_scheme,
 )
-from mesi_cache.vendor.nodekit.cli.members.changes import ChangeError
 from mesi_cache.vendor.nodekit.client.admin_client import RejectedError
 from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.config.errors import ConfigError
@@ -62,8 +61,6 @@ def _load_secret(_: click.Context, __: click.Parameter, path: str | None) -> Clu
 
 
 def _encode_secret(secret: ClusterSecret) -> bytes:
-    if any(byte < ord(" ") for value in secret.values for byte in value):
-        raise ChangeError("cannot send a cluster secret that contains a control character", 2)
     return "".join(f"{name}: {text}\r\n" for name, text in secret.headers().items()).encode()
 
 

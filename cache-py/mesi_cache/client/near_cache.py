@@ -201,7 +201,7 @@ class NearCache:
                 self._borrower, self._flush_all, self._pause_after_stall
             )
             task = self._tasks[home] = asyncio.create_task(self._run(home, stream))
-            task.add_done_callback(lambda _: self._forget(home))
+            task.add_done_callback(lambda _: self._on_session_ended(home))
         self._streams[home].borrow(key)
         asyncio.get_running_loop().call_soon(self._flush_all)
 
@@ -210,10 +210,11 @@ class NearCache:
             stream.flush()
 
     async def _run(self, home: str, stream: NearStream) -> None:
+        self._failures[home] += 1  # Also after an unexpected error, the next session must wait.
         try:
             await stream.run(home, self._router.paths_to(home))
+            del self._failures[home]
         except OSError as error:
-            self._failures[home] += 1
             is_lasting = self._failures[home] == FAILURES_BEFORE_WARNING
             log.log(
                 logging.WARNING if is_lasting else logging.DEBUG,
@@ -221,10 +222,9 @@ class NearCache:
                 home,
                 str(error) or type(error).__name__,
             )
-        else:
-            del self._failures[home]
-        pause_ms = MIN_RETRY_MS << min(self._failures[home], FAILURES_BEFORE_WARNING)
-        self._retry_at_ms[home] = now_ms() + min(pause_ms, MAX_RETRY_MS)
+        finally:
+            pause_ms = MIN_RETRY_MS << min(self._failures[home], FAILURES_BEFORE_WARNING)
+            self._retry_at_ms[home] = now_ms() + min(pause_ms, MAX_RETRY_MS)
 
     def _pause_after_stall(self) -> None:
         """Keep no copies for a while, because each further stall would delay writes again."""
@@ -245,8 +245,11 @@ class NearCache:
         )
         self._end_sessions(lambda: None)
 
-    def _forget(self, home: str) -> None:
-        del self._streams[home], self._tasks[home]
+    def _on_session_ended(self, home: str) -> None:
+        """Forget a session. After the pause, the next miss starts another."""
+        _, task = self._streams.pop(home), self._tasks.pop(home)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("the near cache's session with %s failed", home, exc_info=error)
 
     def _end_sessions(self, on_ended: Callable[[], None]) -> None:
         for home, stream in self._streams.items():

@@ -75,9 +75,9 @@ class ExitWatch:
             earlier_hook()
 
     def _poll_uvicorn(self) -> None:
+        asyncio.get_running_loop().call_later(UVICORN_POLL_INTERVAL_S, self._poll_uvicorn)
         server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
         # The program may continue after its server has stopped, and then restores the handler.
         self._is_server_stopping = getattr(server, "should_exit", False) is True
         if self._is_server_stopping:
             self._on_exit(False)
-        asyncio.get_running_loop().call_later(UVICORN_POLL_INTERVAL_S, self._poll_uvicorn)

@@ -55,13 +55,14 @@ from mesi_cache.storage.integrity.damage import fresh_start
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store
-from mesi_cache.transport.peers import PeerHello, Peers
+from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE, PeerHello, Peers
 from mesi_cache.transport.wire import (
     MembershipRequest,
     MembershipResponse,
     VerifyRequest,
     VerifyResponse,
 )
+from mesi_cache.vendor.nodekit.peers.connections import LINK_ERRORS
 from mesi_cache.vendor.nodekit.peers.handshake import (
     Cause,
     LinkFailure,
@@ -69,7 +70,9 @@ from mesi_cache.vendor.nodekit.peers.handshake import (
     classify,
 )
 from mesi_cache.vendor.nodekit.peers.resolver import new_session
+from mesi_cache.vendor.nodekit.peers.secret_headers import secret_headers_for
 from mesi_cache.vendor.nodekit.system import remedies
+from mesi_cache.vendor.nodekit.system.tasks import run_restarting
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +86,7 @@ LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final l
 HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
 _ADDRESS_IN_USE = "A member has that address"
 _SILENT_COORDINATOR = "The coordinator {} is not responding"
-_REQUEST_ERRORS = (OSError, aiohttp.ClientError, msgspec.MsgspecError, OutdatedPeerError)
+_REQUEST_ERRORS = (aiohttp.ClientError, ValueError, *LINK_ERRORS)
 
 
 class MembershipChanges:
@@ -137,7 +140,7 @@ class MembershipChanges:
         """Connect to the stored members, and start joining if `--join` was given."""
         self._connect_members(self._machine.membership.members)
         if self._config.join and not self._cluster:
-            self._tasks.spawn(self._join_loop())
+            self._tasks.spawn(run_restarting("join", self._join_loop))
         if self.is_discovering:
             self._tasks.spawn(self._discover_peers())
 
@@ -638,7 +641,7 @@ class MembershipChanges:
             OutdatedPeerError: The node's release is too old. A join would begin and never complete,
                 because the two nodes cannot open a link.
         """
-        async with self._session() as session, session.get(f"{url}{PEER_NAME}") as response:
+        async with await self._session(url) as session, session.get(url + PEER_NAME) as response:
             response.raise_for_status()
             identity = msgspec.json.decode(await response.read(), type=_NameResponse)
         if not identity.store:
@@ -651,25 +654,26 @@ class MembershipChanges:
         # If the member that had this address was the coordinator, no member sends the 409.
         signs_of_former_self = (_ADDRESS_IN_USE, _SILENT_COORDINATOR.format(self._config.url))
         while not self._cluster:
-            async with self._session() as session:
-                for url in self._config.join:
-                    try:
-                        await self._fetch_identity(url)
-                        body = {"addr": self._config.url}
-                        async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
-                            text = await response.text(errors="replace")
-                            reason = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
-                            if any(sign in text for sign in signs_of_former_self):
-                                reason += self._describe_replacement(url)
-                            failure = LinkFailure(Cause.MISCONFIGURED, reason)
-                            if response.status in (HTTP_OK, HTTP_ACCEPTED):
-                                break
-                    except _REQUEST_ERRORS as e:
-                        failure = LinkFailure(classify(e).cause, str(e) or type(e).__name__)
-                    self._join_failure = failure
-                    if failure != failures.get(url):
-                        failures[url] = failure
-                        log.warning("cannot join through %s yet: %s", url, failure.text)
+            for url in self._config.join:
+                try:
+                    await self._fetch_identity(url)
+                    async with (
+                        await self._session(url) as session,
+                        session.post(url + PEER_JOIN, json={"addr": self._config.url}) as response,
+                    ):
+                        text = await response.text(errors="replace")
+                    reason = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
+                    if any(sign in text for sign in signs_of_former_self):
+                        reason += self._describe_replacement(url)
+                    failure = LinkFailure(Cause.MISCONFIGURED, reason)
+                    if response.status in (HTTP_OK, HTTP_ACCEPTED):
+                        break
+                except _REQUEST_ERRORS as e:
+                    failure = LinkFailure(classify(e).cause, str(e) or type(e).__name__)
+                self._join_failure = failure
+                if failure != failures.get(url):
+                    failures[url] = failure
+                    log.warning("cannot join through %s yet: %s", url, failure.text)
             await asyncio.sleep(JOIN_RETRY_S)
 
     def _describe_replacement(self, member_url: str) -> str:
@@ -684,11 +688,12 @@ class MembershipChanges:
             "secret if the nodes require them. This node then joins without a restart"
         )
 
-    def _session(self) -> aiohttp.ClientSession:
-        secret = self._config.cluster_secret
+    async def _session(self, url: str) -> aiohttp.ClientSession:
+        """Return a session that is only for the node at `url`, or raise one of `LINK_ERRORS`."""
+        secret, client_ssl = self._config.cluster_secret, self._peers.client_ssl
         return new_session(
-            self._peers.client_ssl,
-            headers=secret.headers() if secret else {},
+            client_ssl,
+            headers=await secret_headers_for(url, LINK_SERVICE, LINK_PATH, secret, client_ssl),
             timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + 1),
         )
 

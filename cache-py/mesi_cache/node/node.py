@@ -69,6 +69,7 @@ from mesi_cache.transport.wire import (
 from mesi_cache.vendor.nodekit.http.auth import Tokens
 from mesi_cache.vendor.nodekit.http.events import EventHub
 from mesi_cache.vendor.nodekit.lifecycle.facts import Reason
+from mesi_cache.vendor.nodekit.system.tasks import run_restarting
 
 log = logging.getLogger(__name__)
 
@@ -209,7 +210,7 @@ class NodeDriver(ClientCalls):
         if memory.unsaved.usage is not None:
             evictor = Evictor(machine, memory, self._failover, self._metrics, self.apply_to_all)
             executor.tasks.spawn(evictor.run(memory.unsaved.usage))
-            executor.tasks.spawn(evictor.report())
+            executor.tasks.spawn(run_restarting("eviction log", evictor.report))
         executor.tasks.spawn(self._disk_monitor.run())
         executor.tasks.spawn(scan_forever(memory))
         executor.tasks.spawn(watch_files(memory, self._data_dir))

@@ -284,7 +284,8 @@ class _Stream:
             feeders = [subscription.task for subscription in self._subscriptions.values()]
             for task in feeders:
                 task.cancel()
-            await asyncio.gather(*feeders, return_exceptions=True)
+        # aiohttp cancels this handler when the connection is lost, which would hide an exception.
+        await asyncio.gather(*feeders, return_exceptions=True)
         return web.Response()
 
     def _check_token(self, access: Access, authorization: str | None) -> None:

@@ -356,8 +356,8 @@ class WebSocket(asyncio.Protocol):
             self._transport.abort()
             return
         self._silent_s += self._heartbeat_s
-        self._send_control(b"", PING)
         self._timer = self._loop.call_later(self._heartbeat_s, self._on_heartbeat_timer)
+        self._send_control(b"", PING)
 
     def pause_reading(self) -> None:
         """Stop reading from the socket, which applies backpressure to the peer."""

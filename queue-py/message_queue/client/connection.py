@@ -524,25 +524,30 @@ class StreamConnection:
         """Check the links and the deadlines, for as long as anything is expected from a node."""
         if self.closed:
             return
-        if self._generation == forking.generation():
-            now_s = self._loop.time()
-            # A blocked event loop must not make a node appear silent.
-            elapsed_s = min(elapsed_s, 1.5 * TICK_S)
-            for link in list(self._links):
-                link.tick(elapsed_s)
-                if link.silent_s >= GIVE_UP_SILENCE_S and self.connected and not link.is_lost:
-                    link.close()
-                    self._remove_link(link)
-            if now_s >= self._next_deadline_s:
-                self._expire_requests(now_s)
-            self._update_all()
-            self._report_outage(elapsed_s)
-        if (
-            self._paused_requests
-            or any(link.is_in_use for link in self._links)
-            or any(route.waiting or route.subscriptions for route in self._routes.values())
-        ):
-            self.ticker.start()
+        try:
+            if self._generation == forking.generation():
+                self._check_links_and_deadlines(elapsed_s)
+        finally:  # Without further ticks, no request would ever time out.
+            if (
+                self._paused_requests
+                or any(link.is_in_use for link in self._links)
+                or any(route.waiting or route.subscriptions for route in self._routes.values())
+            ):
+                self.ticker.start()
+
+    def _check_links_and_deadlines(self, elapsed_s: float) -> None:
+        now_s = self._loop.time()
+        # A blocked event loop must not make a node appear silent.
+        elapsed_s = min(elapsed_s, 1.5 * TICK_S)
+        for link in list(self._links):
+            link.tick(elapsed_s)
+            if link.silent_s >= GIVE_UP_SILENCE_S and self.connected and not link.is_lost:
+                link.close()
+                self._remove_link(link)
+        if now_s >= self._next_deadline_s:
+            self._expire_requests(now_s)
+        self._update_all()
+        self._report_outage(elapsed_s)
 
     def _report_outage(self, elapsed_s: float) -> None:
         """Log one warning per outage, because a consumer waits without raising an error."""

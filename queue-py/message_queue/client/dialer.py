@@ -36,6 +36,7 @@ from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Health, Node
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
+from message_queue.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -201,13 +202,17 @@ class Dialer:
         if due:
             endpoint = min(due, key=_rank)
             endpoint.started_s = now_s
-            endpoint.attempt = self._loop.create_task(self._connect(endpoint), name="queue-client")
+            endpoint.attempt = start_restarting(
+                f"connection to {endpoint.node.url}", lambda: self._connect(endpoint)
+            )
 
     def _is_connecting_promptly(self, endpoint: _Endpoint) -> bool:
         late_s = late_at_s(endpoint.node, endpoint.started_s)
         return endpoint.attempt is not None and self._loop.time() < late_s
 
     async def _connect(self, endpoint: _Endpoint) -> None:
+        if endpoint.attempt is not asyncio.current_task():
+            return  # The task was restarted for an error that followed the end of the attempt.
         link = Link(endpoint.node, self._listener)
         try:
             # Allow for the round trips of TCP, TLS and the WebSocket handshake on a slow network.

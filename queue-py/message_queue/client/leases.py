@@ -41,7 +41,11 @@ from message_queue.vendor.nodekit.client.runtime.background import (
     shared_loop,
 )
 from message_queue.vendor.nodekit.client.settings import Settings
-from message_queue.vendor.nodekit.system.tasks import set_result_if_pending, wait_for_event
+from message_queue.vendor.nodekit.system.tasks import (
+    run_restarting,
+    set_result_if_pending,
+    wait_for_event,
+)
 
 log = logging.getLogger(__name__)
 
@@ -167,16 +171,19 @@ class LeaseKeeper:
 
     async def run(self) -> None:
         """Extend and settle leases until the client or its event loop is closed."""
+        await run_restarting("lease extension", self._keep_leases)
+
+    async def _keep_leases(self) -> None:
         self._loop = asyncio.get_running_loop()
+        while not (self._stopping or self._client_loop.is_closed()):
+            self._settle_all()
+            # While the client's loop is not running, no message is being processed, so the leases
+            # are not extended.
+            if self._client_loop.is_running():
+                self._extend_all(monotonic_ms())
+            await wait_for_event(self._wake, self._poll_interval_s)
+            self._wake.clear()
         try:
-            while not (self._stopping or self._client_loop.is_closed()):
-                self._settle_all()
-                # While the client's loop is not running, no message is being processed, so the
-                # leases are not extended.
-                if self._client_loop.is_running():
-                    self._extend_all(monotonic_ms())
-                await wait_for_event(self._wake, self._poll_interval_s)
-                self._wake.clear()
             # Disconnect first, or the returned messages would be delivered to this client again.
             if not self._closed:
                 self._disconnect()

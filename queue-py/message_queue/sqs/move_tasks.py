@@ -43,6 +43,7 @@ from message_queue.sqs.schemas import (
     StartMessageMoveTask,
 )
 from message_queue.vendor.nodekit.formats.json_codec import encode
+from message_queue.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +144,7 @@ class MoveTaskActions:
         )
         await self._save_tasks(queue, [task, *tasks])
         patterns = None if request.token is None else request.token.names
-        runner = asyncio.create_task(self._run(queue, task, patterns), name=f"move task of {queue}")
+        runner = start_restarting(f"move task of {queue}", lambda: self._run(queue, task, patterns))
         self._running.add(runner)
         runner.add_done_callback(self._running.discard)
         request.respond({"TaskHandle": _encode_handle(queue, task)})

@@ -366,8 +366,7 @@ class SegmentLog(Generic[T]):
             finished_tasks, _ = await asyncio.wait({self._writer}, timeout=2)
             if not finished_tasks:
                 self._writer.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._writer
+            await asyncio.wait((self._writer,))  # A failure has already halted the log.
         if self._file is not None:
             try:
                 await asyncio.to_thread(self._restore_if_lost)

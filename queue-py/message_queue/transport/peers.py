@@ -28,7 +28,7 @@ from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.peers import connections
 from message_queue.vendor.nodekit.peers.handshake import LinkFailure
 
-LINK_PATH = "/peer/link"
+LINK_SERVICE, LINK_PATH = "message_queue", "/peer/link"
 
 VERSIONS = (3, 4)
 """The oldest and newest protocol versions that this release supports.
@@ -123,7 +123,7 @@ class PeerTransport(Generic[M]):
         self._on_responses_lost = on_responses_lost
         self._started = False
         self._links: connections.PeerLinks[int, Hello, M] = connections.PeerLinks(
-            "message_queue",
+            LINK_SERVICE,
             me,
             path=LINK_PATH,
             message_type=message_type,

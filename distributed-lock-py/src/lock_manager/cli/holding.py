@@ -26,6 +26,7 @@ from lock_manager.client import (
     Refused,
 )
 from lock_manager.vendor.nodekit.cli import commands, subprocesses, terminal
+from lock_manager.vendor.nodekit.system.tasks import start_restarting
 
 EXIT_LOCK_LOST = 70
 EXIT_TIME_LIMIT = 124  # As in timeout(1).
@@ -138,7 +139,7 @@ def hold_and_exit(
         client = connection.create_client()
         async with client, _acquire(client, options) as handle:
             lock = HeldLock(options, client.client_id, handle)
-            watcher = asyncio.create_task(lock.watch_for_revocation(client))
+            watcher = start_restarting("revocations", lambda: lock.watch_for_revocation(client))
             try:
                 return await work(lock, runner)
             finally:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from lock_manager.client.protocol import Acquisition, LockProtocol
+from lock_manager.vendor.nodekit.system.tasks import start_restarting
 
 A = TypeVar("A", bound=Acquisition)
 
@@ -30,11 +31,9 @@ class Cleanups(Generic[A]):
     def start(self, claim: A) -> None:
         """Start the cleanup of a claim, unless it is running."""
         if claim not in self.tasks:
-            self.tasks[claim] = asyncio.create_task(self._clean_up(claim))
+            self.tasks[claim] = start_restarting("lock cleanup", lambda: self._clean_up(claim))
 
     async def _clean_up(self, claim: A) -> None:
-        try:
-            await self._protocol.clean_up(claim)
-            self._settle(claim)
-        finally:
-            del self.tasks[claim]
+        await self._protocol.clean_up(claim)
+        self._settle(claim)
+        del self.tasks[claim]

@@ -66,6 +66,8 @@ class Watchdog(Generic[C]):
 
     def _check(self) -> None:
         claims, now_s = self._claims.copy(), self._now()
+        if claims:
+            self._alarm.set(now_s + CHECK_INTERVAL_S)
         stalls_s = {
             caller: math.inf if caller is None else caller.measure_stall_s(now_s)
             for caller in dict.fromkeys(claims.values())
@@ -74,8 +76,6 @@ class Watchdog(Generic[C]):
             self._act_for({claim: stalls_s[caller] for claim, caller in claims.items()})
         else:
             self._renewed_s.clear()
-        if claims:
-            self._alarm.set(now_s + CHECK_INTERVAL_S)
 
     def _act_for(self, stalls_s: dict[C, float]) -> None:
         """Do what is due for each claim, given for how long its loop has not responded."""

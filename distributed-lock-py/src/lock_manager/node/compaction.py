@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
@@ -41,6 +42,7 @@ class LogCompactor:
         metrics: Metrics,
         *,
         snapshot_entries: int,
+        halt: Callable[[str], None],
     ) -> None:
         self._core = core
         self._state = state
@@ -49,7 +51,7 @@ class LogCompactor:
         self._metrics = metrics
         self._snapshot_entries = snapshot_entries
         self._loop = asyncio.get_running_loop()
-        self.snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
+        self.snapshots = SnapshotManager(self._on_snapshot_encoded, halt)
         self.log_bytes = 0
         # When the last snapshot was complete, and how much it contains.
         self._taken_s = -MIN_INTERVAL_S

@@ -210,6 +210,7 @@ class LockNode:
             self._flushes,
             metrics,
             snapshot_entries=config.snapshot_entries,
+            halt=self.halt,
         )
         self._snapshots = self._compactor.snapshots
         self._transfer_task: asyncio.Task[None] | None = None
@@ -311,11 +312,11 @@ class LockNode:
     def _trace_timers(self, trace: TimerTrace) -> None:
         """Log the state of the Raft timers periodically, in classroom mode."""
         if not self.service.is_stopping:
+            self._loop.call_later(TRACE_INTERVAL_S, self._trace_timers, trace)
             trace.poll(self._now_ms())
             # Cluster time advances by at most MAX_STEP_MS per flush. Classroom heartbeats are
             # further apart than that, so extra flushes are needed to keep it from falling behind.
             self._flushes.wake()
-            self._loop.call_later(TRACE_INTERVAL_S, self._trace_timers, trace)
 
     # Events
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, dispose
-from lock_manager.vendor.nodekit.system.tasks import fail_pending, set_result_if_pending
+from lock_manager.vendor.nodekit.system.tasks import fail_pending, halting, set_result_if_pending
 
 STEP_PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
 
@@ -23,13 +23,15 @@ class SnapshotManager:
     """A scheduler that runs at most one snapshot writer and one snapshot reader.
 
     A new writer replaces the previous writer, and a new reader replaces the previous reader.
-    `on_encoded(index, data)` is called for each snapshot that has been encoded.
+    `on_encoded(index, data)` is called for each snapshot that has been encoded. `halt` is called
+    if the encoding fails, because the log would otherwise grow without limit.
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, on_encoded: Callable[[int, bytes], None]
+        self, on_encoded: Callable[[int, bytes], None], halt: Callable[[str], None]
     ) -> None:
-        self._loop = loop
+        self._loop = asyncio.get_running_loop()
+        self._tasks = halting("writing a snapshot", halt)
         self._on_encoded = on_encoded
         self._writer: SnapshotWriter | None = None
         self._reader: SnapshotReader | None = None
@@ -53,7 +55,7 @@ class SnapshotManager:
         self._captures = self._next_captures
         self._next_captures = []
         self._writer = SnapshotWriter(machine)
-        self._loop.call_soon(self._write_step, self._writer)
+        self._tasks.spawn(self._write(self._writer))
 
     def capture(self, machine: LockMachine) -> asyncio.Future[bytes]:
         """Return a future for a snapshot that includes all entries that have been applied so far.
@@ -71,22 +73,15 @@ class SnapshotManager:
         if self._writer is not None:
             self._writer.close()
         self._writer = None
+        self._tasks.cancel_all()
         fail_pending((*self._captures, *self._next_captures), SnapshotAbandonedError())
         self._captures, self._next_captures = [], []
 
-    def _write_step(self, writer: SnapshotWriter) -> None:
-        if self._writer is not writer:
-            return
-        if writer.step():
-            self._loop.call_later(STEP_PAUSE_S, self._write_step, writer)
-            return
+    async def _write(self, writer: SnapshotWriter) -> None:
+        while writer.step():  # noqa: ASYNC110 - the pause is for other work
+            await asyncio.sleep(STEP_PAUSE_S)
         # Joining the parts is slow, but bytes.join releases the GIL, so a thread can do it.
-        join_future = self._loop.run_in_executor(None, b"".join, writer.parts())
-        join_future.add_done_callback(lambda future: self._finish_writing(writer, future.result()))
-
-    def _finish_writing(self, writer: SnapshotWriter, data: bytes) -> None:
-        if self._writer is not writer:
-            return
+        data = await self._loop.run_in_executor(None, b"".join, writer.parts())
         self._writer = None
         captures, self._captures = self._captures, []
         for future in captures:

@@ -32,12 +32,15 @@ from message_queue.core.replication import is_valid_ring
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.integrity.metadata_repair import read_intact_metadata
+from message_queue.transport.peers import LINK_PATH, LINK_SERVICE
 from message_queue.vendor.nodekit.config.cluster_secret import ClusterSecret
 from message_queue.vendor.nodekit.config.errors import DirectoryError
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.peers.connections import LINK_ERRORS
 from message_queue.vendor.nodekit.peers.resolver import new_session
+from message_queue.vendor.nodekit.peers.secret_headers import secret_headers_for
 from message_queue.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger("message_queue.node.bootstrap")
@@ -204,34 +207,31 @@ async def wait_for_admission(
 async def _request_admission(config: Config, client_ssl: ssl.SSLContext | None) -> RingAssignment:
     request = JoinRequest(config.node_id, str(config.public_addr))
     last_reason = ""
-    async with join_session(client_ssl) as session:
-        while True:
-            for member in config.join:
-                result = await send_join_request(session, config, str(member), request)
-                if isinstance(result, RingAssignment):
-                    log.info("admitted by %s at position %d", member, result.position)
-                    return result
-                if result != last_reason:  # Log only when the reason changes.
-                    last_reason = result
-                    log.warning("not admitted by %s yet: %s", member, result)
-            await asyncio.sleep(JOIN_RETRY_S)
-
-
-def join_session(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
-    """Create the HTTP session for `send_join_request`."""
-    return new_session(client_ssl, timeout=aiohttp.ClientTimeout(total=JOIN_TIMEOUT_S))
+    while True:
+        for member in config.join:
+            result = await send_join_request(config, client_ssl, str(member), request)
+            if isinstance(result, RingAssignment):
+                log.info("admitted by %s at position %d", member, result.position)
+                return result
+            if result != last_reason:  # Log only when the reason changes.
+                last_reason = result
+                log.warning("not admitted by %s yet: %s", member, result)
+        await asyncio.sleep(JOIN_RETRY_S)
 
 
 async def send_join_request(
-    session: aiohttp.ClientSession, config: Config, member: str, request: JoinRequest
+    config: Config, client_ssl: ssl.SSLContext | None, member: str, request: JoinRequest
 ) -> RingAssignment | str:
     """Send `request` to `member`. Return the assignment, or a description of the failure."""
-    headers = {"Content-Type": "application/json"}
-    if config.cluster_secret:
-        headers |= config.cluster_secret.headers()
-    url, body = f"{config.scheme}://{member}{JOIN_PATH}", msgspec.json.encode(request)
+    url, body = f"{config.scheme}://{member}", msgspec.json.encode(request)
+    secret, timeout = config.cluster_secret, aiohttp.ClientTimeout(total=JOIN_TIMEOUT_S)
     try:
-        async with session.post(url, data=body, headers=headers) as response:
+        headers = await secret_headers_for(url, LINK_SERVICE, LINK_PATH, secret, client_ssl)
+        headers["Content-Type"] = "application/json"
+        async with (
+            new_session(client_ssl, timeout=timeout) as session,
+            session.post(url + JOIN_PATH, data=body, headers=headers) as response,
+        ):
             content = await response.content.read(MAX_JOIN_RESPONSE_BYTES)
             if response.status != 200:
                 return f"{response.status} {content[:200].decode('utf-8', 'replace')}"
@@ -241,7 +241,7 @@ async def send_join_request(
                 if is_valid_ring(assignment.ring)
                 else "the response contains an invalid ring"
             )
-    except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as error:
+    except (aiohttp.ClientError, *LINK_ERRORS) as error:
         return str(error) or type(error).__name__
 
 

@@ -45,7 +45,6 @@ from message_queue.core.replication import (
 from message_queue.node.ring.bootstrap import (
     JoinRequest,
     RingAssignment,
-    join_session,
     save_ring,
     send_join_request,
 )
@@ -172,24 +171,20 @@ class ClusterMembership:
         """
         node, config = self._node, self._node.config
         request = JoinRequest(config.node_id, str(config.public_addr), config.position)
-        async with join_session(client_ssl) as session:
-            while not self.departed:
-                await asyncio.sleep(DISCOVERY_INTERVAL_S)
-                members, connected = nodes(self.ring), node.links.connected
-                if len(connected) >= len(members) - 1:
-                    continue
-                known_addresses = {str(addr) for addr in (*config.peers, *config.join)}
-                known_addresses |= {
-                    node.peers.addresses[position] for position in connected & members.keys()
-                }
-                for addr in sorted(known_addresses - {str(config.public_addr), str(config.addr)}):
-                    result = await send_join_request(session, config, addr, request)
-                    if (
-                        isinstance(result, RingAssignment)
-                        and result.cluster == self.assignment.cluster
-                    ):
-                        for position, member in nodes(result.ring).items():
-                            self._try_address(position, member.addr)
+        while not self.departed:
+            await asyncio.sleep(DISCOVERY_INTERVAL_S)
+            members, connected = nodes(self.ring), node.links.connected
+            if len(connected) >= len(members) - 1:
+                continue
+            known_addresses = {str(addr) for addr in (*config.peers, *config.join)}
+            known_addresses |= {
+                node.peers.addresses[position] for position in connected & members.keys()
+            }
+            for addr in sorted(known_addresses - {str(config.public_addr), str(config.addr)}):
+                result = await send_join_request(config, client_ssl, addr, request)
+                if isinstance(result, RingAssignment) and result.cluster == self.assignment.cluster:
+                    for position, member in nodes(result.ring).items():
+                        self._try_address(position, member.addr)
 
     def on_inbound_connection(self, hello: Hello) -> None:
         """Record the address of a member that has connected to this node."""

@@ -6,6 +6,7 @@ The ring is the versioned list of members, and a position is a node's permanent 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import socket
 from pathlib import Path
 
@@ -142,11 +143,12 @@ async def test_join_is_retried_until_admitted(tmp_path: Path) -> None:
         return RingAssignment(3, "c", FOUR_NODES)
 
     member = HttpServer("queue")
-    member.serve(Api("queue", (route(ClusterSecret(b"s3cret"), admit_on_second_try),), Metrics()))
+    member.serve(Api("queue", (route(None, admit_on_second_try),), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         await member.listen(listener, None)
         port = listener.getsockname()[1]
         joiner = config(tmp_path, f"--join=127.0.0.1:{port}", node_id="d", port=4)
+        joiner = dataclasses.replace(joiner, cluster_secret=None)  # This member accepts no links.
         try:
             async with asyncio.timeout(20):
                 assignment = await wait_for_admission(joiner, None, asyncio.Event())

@@ -1,0 +1,31 @@
+"""An unexpected exception in each long-lived task of a real node, the witness and the client."""
+
+from __future__ import annotations
+
+import pytest
+
+from store_support.liveness import StoreLiveness
+from store_support.simulated_pair import SimulatedPair, simulated
+from testkit.sim.task_fates import PLANTED, Fate, TaskFates
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+# The tasks that do not restart. Only one that guards durable state or safety may halt the node.
+NODE_FATES = {
+    "poll_access_files": Fate.HALTS,
+    "Engine._tick_loop": Fate.HALTS,
+    "serve_links_only.<locals>.accept_pinned": Fate.ENDS,
+    "SecureApi.open_stream": Fate.ENDS,
+}
+
+
+@simulated(has_witness=True, is_started=False)
+async def test_no_task_stops_silently(pair: SimulatedPair) -> None:
+    pair.expected_errors.append(PLANTED)
+    tasks = TaskFates(StoreLiveness(pair), "secure_store")
+    with tasks.recording():
+        await tasks.recover()
+        async with pair.client() as store:
+            await store.set("key", 1)
+            await tasks.check({}, in_clients=True)
+            assert "PeerLinks._dial" in await tasks.check(NODE_FATES)
