@@ -5,14 +5,22 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from unittest import mock
 
+import aiohttp
+import msgspec
 import pytest
 
 from nodekit.config import reloading
 from nodekit.config.cluster_secret import ClusterSecret
 from nodekit.config.errors import ConfigError
+from nodekit.http.application import Api
+from nodekit.http.request import Request
+from nodekit.http.routes import Route
 from nodekit.peers import connections
-from nodekit.tests.support import wait_until
+from nodekit.peers.handshake import RejectedError, Rejection
+from nodekit.peers.secret_headers import secret_headers_for
+from nodekit.tests.support import Counters, serving, wait_until
 from nodekit.tests.test_connections import Peer, TextMessage, pair
 
 
@@ -105,3 +113,32 @@ def test_next_secret_of_another_user_is_rejected(tmp_path: Path) -> None:
     os.chown(path.with_suffix(".next"), 12345, -1)
     with pytest.raises(ConfigError, match=r"secret\.next"):
         ClusterSecret(path)
+
+
+@pytest.mark.parametrize("value", [b"a\nb", b"a\r\nb\rc", b"a\x00b\x7fc", b"a\tb"])
+async def test_any_secret_can_be_sent_in_a_header(value: bytes) -> None:
+    secret, results = ClusterSecret(value), []
+
+    def check(request: Request) -> None:
+        results.append(secret.matches_headers(request.headers))
+        request.respond(b"{}")
+
+    async with (
+        serving(Api("node", [Route("GET", "/", check, "", None)], Counters())) as (_, port),
+        aiohttp.ClientSession() as session,
+    ):
+        for headers in (secret.headers(), {}):
+            (await session.get(f"http://127.0.0.1:{port}/", headers=headers)).close()
+    assert results == [True, False]
+
+
+def test_secret_of_only_control_characters_does_not_match_a_missing_header() -> None:
+    assert not ClusterSecret(b"\x01\x02").matches_headers({})
+
+
+async def test_secret_is_withheld_from_a_node_that_claims_to_accept_an_inquiry(monkeypatch) -> None:
+    async with Peer("stranger", secret=b"other").serving() as stranger:
+        claim = msgspec.msgpack.encode(Rejection("not open", is_inquiry=True))
+        monkeypatch.setattr(stranger.links, "_encoder", mock.Mock(encode=lambda _: claim))
+        with pytest.raises(RejectedError, match="not open"):
+            await secret_headers_for(stranger.url, "node", "/peer/link", ClusterSecret(b"s"), None)

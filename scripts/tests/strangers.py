@@ -48,6 +48,7 @@ class _Handler(BaseHTTPRequestHandler):
     def respond(self) -> None:
         request_body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.paths.append(self.path.partition("?")[0])
+        self.server.header_names.update(name.lower() for name in self.headers)
         status, body, headers = self.server.answer or self._relay(request_body)
         if body is None:
             body = request_body
@@ -84,6 +85,7 @@ class Stranger(ThreadingHTTPServer):
         answer: The response to every request, or None to pass the requests to `upstream`.
         upstream: The URL of a node.
         paths: The path of each request that has arrived.
+        header_names: The names of those requests' headers, in lowercase.
     """
 
     request_queue_size = 128
@@ -93,6 +95,7 @@ class Stranger(ThreadingHTTPServer):
         self.answer = answer
         self.upstream = ""
         self.paths: list[str] = []
+        self.header_names: set[str] = set()
         self.address = f"127.0.0.1:{self.server_address[1]}"
         self.url = f"http://{self.address}"
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import datetime
 import ipaddress
+import re
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -119,3 +121,31 @@ async def test_tls_cluster_works_and_rejects_untrusted_peer(tmp_path: Path) -> N
         plain = HttpClient.from_url(cluster.url(0).replace("https", "http"))
         async with plain:
             assert isinstance(await plain.get("/healthz"), NoReply)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("secret", ["", "test secret"])
+@pytest.mark.parametrize("has_tls", [True, False])
+async def test_joining_node_reports_a_tls_error(tmp_path: Path, has_tls: bool, secret: str) -> None:
+    ours, theirs = tls_flags(tmp_path, "ours"), tls_flags(tmp_path, "theirs")
+
+    def argv(view: NodeView) -> list[str]:
+        joiner_flags = [*ours, f"--join=https://{view.real(0)}"]
+        return [
+            sys.executable,
+            str(MAIN),
+            f"--addr={view.bind()}",
+            f"--id=node{view.index}",
+            f"--data_dir={view.data_dir}",
+            *(joiner_flags if view.index else theirs if has_tls else ()),
+        ]
+
+    env = {"CLUSTER_SECRET": secret}
+    with closing(Cluster(argv, 2, root=tmp_path, scheme="https", env=env)) as cluster:
+        cluster.prepare()
+        cluster.start(0)
+        cluster.start(1)
+        joiner = cluster.nodes[1]
+        await until(lambda: re.search("cannot join through .*SSL", joiner.output()))
+        assert await joiner.terminate() == 0
+        assert "Traceback" not in joiner.output()

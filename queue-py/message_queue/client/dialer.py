@@ -238,8 +238,12 @@ class Dialer:
             return
         open_links = [other for other in endpoint.links if not other.is_lost]
         endpoint.links = [*open_links, link]
-        self.learn_addresses(link)
-        self._on_link(link, next((other for other in reversed(open_links) if other.is_late), None))
+        try:
+            self.learn_addresses(link)
+            self._on_link(link, next((each for each in reversed(open_links) if each.is_late), None))
+        except Exception:
+            link.close()  # While it is open, the URL is not dialed again.
+            raise
 
     def _record_failure(
         self, endpoint: _Endpoint, error: OSError | HandshakeRejected, token: str | None

@@ -550,7 +550,6 @@ class QueueNode:
         self.peers.record(hello.position, hello.node_id, hello.addr)
         self.membership.record_announcement(hello.position, hello.addr, hello.node_id)
         self.events.publish("peer_up", position=hello.position, id=hello.node_id)
-        log.info("link to %s is up", hello.node_id)
         if not self.is_suspended:
             self.apply(self.replicator.on_peer_connected(hello.position, monotonic_ms()))
         self.peers.silent -= {hello.position}
@@ -564,7 +563,6 @@ class QueueNode:
         self._ticks.speed_up(monotonic_ms())
         self.metrics.peers_connected -= 1
         self.events.publish("peer_down", position=position)
-        log.info("link to %s is down", self.peers.ids.get(position, position))
         self.router.forwards.peer_lost(position)
         self._forward_handler.peer_lost(position)
         # In classroom mode, only a timeout reveals that a leader has failed.

@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from message_queue.client import QueueClient
+from message_queue.client.dialer import Dialer
+from message_queue.client.link import Link
 from queue_support.sim.liveness import QueueLiveness
-from queue_support.sim.servers import ServerCluster, simulate
-from testkit.sim.task_fates import PLANTED, Fate, TaskFates
+from queue_support.sim.servers import ADMIN_TOKEN, ServerCluster, simulate
+from testkit.sim.task_fates import PLANTED, Fate, PlantedError, TaskFates
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -48,3 +51,22 @@ def test_no_task_stops_silently(tmp_path: Path) -> None:
                 assert "PeerLinks._follow_secret_file" in await tasks.check(NODE_FATES)
 
     simulate(0, tmp_path, script, size=3, is_started=False)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(Link, "open"), (Dialer, "learn_addresses")])
+def test_client_connects_after_an_exception(tmp_path: Path, monkeypatch, owner, name) -> None:
+    function, errors = getattr(owner, name), [PlantedError(PLANTED)]
+
+    def fail_once(*arguments):
+        if errors:
+            raise errors.pop()
+        return function(*arguments)
+
+    async def script(cluster: ServerCluster) -> None:
+        cluster.expected_errors.append(PLANTED)
+        monkeypatch.setattr(owner, name, fail_once)
+        async with QueueClient(cluster.servers[0].addr, token=ADMIN_TOKEN) as client:
+            await client.produce("jobs", 1)
+        assert len(cluster.errors) == 1
+
+    simulate(0, tmp_path, script, size=1)
