@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Generator, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
 from types import CoroutineType
@@ -45,7 +45,7 @@ class _Probe:
         self.coroutine = coroutine
         self.started_s = started_s
         self.machine: Machine | None = None  # None in a client.
-        self.is_alive = lambda: True  # Whether the task's process still runs.
+        self.is_alive: Callable[[], bool] = lambda: True  # Whether its process still runs.
         self._planted_task: asyncio.Task[Any] | None = None
 
     def plant(self, task: asyncio.Task[Any]) -> None:

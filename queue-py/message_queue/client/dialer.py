@@ -36,7 +36,6 @@ from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Health, Node
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
-from message_queue.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -202,18 +201,24 @@ class Dialer:
         if due:
             endpoint = min(due, key=_rank)
             endpoint.started_s = now_s
-            endpoint.attempt = start_restarting(
-                f"connection to {endpoint.node.url}", lambda: self._connect(endpoint)
-            )
+            endpoint.attempt = self._loop.create_task(self._connect(endpoint), name="queue-client")
 
     def _is_connecting_promptly(self, endpoint: _Endpoint) -> bool:
         late_s = late_at_s(endpoint.node, endpoint.started_s)
         return endpoint.attempt is not None and self._loop.time() < late_s
 
     async def _connect(self, endpoint: _Endpoint) -> None:
-        if endpoint.attempt is not asyncio.current_task():
-            return  # The task was restarted for an error that followed the end of the attempt.
+        """Make one attempt. An unexpected error is logged, and the usual backoff follows."""
         link = Link(endpoint.node, self._listener)
+        try:
+            await self._open(endpoint, link)
+        except Exception as error:
+            endpoint.attempt, endpoint.failure = None, repr(error)
+            endpoint.retry_at_s = self._loop.time() + endpoint.backoff.next_pause_s()
+            log.exception("cannot connect to %s", endpoint.node.url)
+            link.close()
+
+    async def _open(self, endpoint: _Endpoint, link: Link) -> None:
         try:
             # Allow for the round trips of TCP, TLS and the WebSocket handshake on a slow network.
             async with ResponseTimeout(CONNECT_TIMEOUT_S + endpoint.node.late_s):
@@ -238,12 +243,8 @@ class Dialer:
             return
         open_links = [other for other in endpoint.links if not other.is_lost]
         endpoint.links = [*open_links, link]
-        try:
-            self.learn_addresses(link)
-            self._on_link(link, next((each for each in reversed(open_links) if each.is_late), None))
-        except Exception:
-            link.close()  # While it is open, the URL is not dialed again.
-            raise
+        self.learn_addresses(link)
+        self._on_link(link, next((other for other in reversed(open_links) if other.is_late), None))
 
     def _record_failure(
         self, endpoint: _Endpoint, error: OSError | HandshakeRejected, token: str | None
