@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from nodekit.config import reloading
 from nodekit.config.settings import TlsFiles
 from nodekit.config.tls import TlsContexts
-from nodekit.formats.certificates import earliest_expiry_s
+from nodekit.formats.certificates import read_validities
 from nodekit.http.application import run_handler
 from nodekit.http.errors import ApiError
 from nodekit.http.request import Request
@@ -188,7 +188,7 @@ def make_certificate(expiry_year: int) -> bytes:
 @pytest.mark.parametrize("year", [1999, 2020, 2049, 2050, 9999])
 def test_chain_expires_with_its_earliest_certificate(year: int) -> None:
     chain = make_certificate(9999) + b"A comment\r\n" + make_certificate(year)
-    assert earliest_expiry_s(chain) == start_of(year).timestamp()
+    assert min(read_validities(chain)).expiry_s == start_of(year).timestamp()
 
 
 def test_expiry_describes_the_loaded_certificate(

@@ -411,9 +411,10 @@ def recover_audit_entries(node: StoreNode, database: Database) -> int:
 def report_startup(node: StoreNode, recovered_entries: int) -> None:
     """Log startup warnings, and record the start in the audit log."""
     config, audit = node.config, node.audit
-    for path in dict.fromkeys((config.cert, *config.peer_certs, *config.witness_certs)):
-        for problem in certificate_problems(path):
-            log.warning("%s", problem)
+    pin_files = config.peer_certs, config.witness_certs
+    # `HealthLog` reports an approaching expiry.
+    for problem in certificate_problems(config.cert, *pin_files, min_days=0):
+        log.warning("%s", problem)
     if config.peer_certs and node.routing.availability() is Availability.EMPTY:
         log.warning(
             "this node has no data, and its first write will start a new cluster: if it is meant "

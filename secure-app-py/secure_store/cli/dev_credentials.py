@@ -25,7 +25,12 @@ from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ENV_PREFIX, ConfigErr
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.storage.keyring import make_master_key
 from secure_store.storage.static_access import MIN_TOKEN_LENGTH
-from secure_store.transport.tls import certificate_hosts, covers, make_certificate, validity_problem
+from secure_store.transport.tls import (
+    certificate_hosts,
+    certificate_problems,
+    covers,
+    make_certificate,
+)
 from secure_store.vendor.nodekit.cli.dev_cluster import ContainerNode
 from secure_store.vendor.nodekit.cli.dev_container import NODE_ID
 from secure_store.vendor.nodekit.config.addresses import parse_address
@@ -122,7 +127,7 @@ def prepare(
 
 def _is_valid_for(cert: Path, hosts: Sequence[str]) -> bool:
     names = certificate_hosts(cert)
-    return all(covers(names, host) for host in hosts) and not validity_problem(cert)
+    return all(covers(names, host) for host in hosts) and not certificate_problems(cert, min_days=0)
 
 
 def _write_readable(path: Path, content: bytes) -> None:

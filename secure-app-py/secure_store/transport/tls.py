@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
@@ -45,6 +45,11 @@ from secure_store.vendor.nodekit.config.tls import (
 )
 from secure_store.vendor.nodekit.deployment.certificates import VALID_DAYS as VALID_DAYS
 from secure_store.vendor.nodekit.deployment.certificates import create_self_signed
+from secure_store.vendor.nodekit.formats.certificates import (
+    Validity,
+    expiry_warnings,
+    read_validity,
+)
 from secure_store.vendor.nodekit.system.files import FileLock, is_private
 
 log = logging.getLogger(__name__)
@@ -124,8 +129,8 @@ class TlsState(NamedTuple):
         own_hosts: The host names and IP addresses in this node's certificate.
         peer_hosts: The host names and IP addresses in the pinned certificates.
         file_stamp: A value that changes whenever one of the files does.
-        own_expiry_s: The Unix time at which the first certificate in this node's chain expires.
-        pin_expiry_s: The Unix time at which the first pinned certificate expires.
+        chain: The validity of this node's certificate, and of the others in its file.
+        trusted: The validity of the pinned certificates, or of the authorities.
     """
 
     server: ssl.SSLContext
@@ -135,8 +140,8 @@ class TlsState(NamedTuple):
     own_hosts: tuple[str, ...]
     peer_hosts: tuple[str, ...]
     file_stamp: tuple[object, ...]
-    own_expiry_s: float
-    pin_expiry_s: float
+    chain: list[Validity]
+    trusted: list[Validity]
 
 
 class Tls:
@@ -160,6 +165,11 @@ class Tls:
             return any(covers(hosts, host) for host in self._config.trusted_hosts)
         return sha256(certificate).digest() in self.current.pins
 
+    def warnings(self, pin_flag: str = "--peer_cert") -> Iterator[str]:
+        """Yield the warnings about loaded certificates that have expired or expire soon."""
+        trust_flag = pin_flag if self.current.pins else "--tls_ca"
+        return expiry_warnings(self.current.chain, self.current.trusted, trust_flag)
+
     def reload_if_changed(self) -> bool:
         """Reload the certificate files if they have changed, and return whether they had.
 
@@ -170,7 +180,9 @@ class Tls:
         if _file_stamp(self._config) == self.current.file_stamp:
             return False
         loaded = _load(self._config)
-        if problem := validity_problem(self._config.cert):
+        # A node whose certificate has expired must still load the pins for a renewal.
+        is_new = loaded.chain[0] != self.current.chain[0]
+        if is_new and (problem := _validity_problem(loaded.chain[0])):
             raise ConfigError(f"certificate {self._config.cert}: {problem}")
         self.current = loaded
         return True
@@ -231,13 +243,13 @@ def _load(config: TlsSettings) -> TlsState:
         own_hosts,
         config.trusted_hosts if authorities else _alternative_names(trusted),
         file_stamp,
-        _earliest_expiry_s(_read_certificates(config.cert)),
-        _earliest_expiry_s(trusted),
+        list(map(_validity, _read_certificates(config.cert))),
+        list(map(_validity, trusted)),
     )
 
 
-def _earliest_expiry_s(certificates: Iterable[x509.Certificate]) -> float:
-    return min(certificate.not_valid_after_utc for certificate in certificates).timestamp()
+def _validity(certificate: x509.Certificate) -> Validity:
+    return read_validity(certificate.public_bytes(serialization.Encoding.DER))
 
 
 def certificate_hosts(path: Path) -> tuple[str, ...]:
@@ -310,34 +322,37 @@ def _load_pins(config: TlsSettings) -> dict[bytes, bytes]:
     All certificates in the `--peer_cert` files are pinned, except CAs that issued another one in
     the same file. Without that flag, the node's own certificate is pinned.
     """
-    pins = {}
-    for path in config.peer_certs or (config.cert,):
-        certificates = _read_certificates(path)
-        leaves = [
-            candidate
-            for candidate in certificates
-            if not any(_has_issued(candidate, other) for other in certificates)
-        ]
-        for certificate in leaves if config.peer_certs else certificates[:1]:
-            der = certificate.public_bytes(serialization.Encoding.DER)
-            pins[sha256(der).digest()] = der
-    return pins
+    leaves = [leaf for path in config.peer_certs for leaf in _read_leaves(path)]
+    pins = (
+        certificate.public_bytes(serialization.Encoding.DER)
+        for certificate in leaves or _read_certificates(config.cert)[:1]
+    )
+    return {sha256(der).digest(): der for der in pins}
+
+
+def _read_leaves(path: Path) -> list[x509.Certificate]:
+    """Return the certificates in a file that have issued no other one, or raise `ConfigError`."""
+    certificates = _read_certificates(path)
+    leaves = [
+        candidate
+        for candidate in certificates
+        if not any(_has_issued(candidate, other) for other in certificates)
+    ]
+    if not leaves:
+        raise ConfigError(f"certificate {path}: contains only authorities, and no node's")
+    return leaves
 
 
 def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
-    """Return whether `authority` issued `certificate`. Self-signing does not count."""
-    if authority == certificate:
-        return False
+    """Return whether `authority` issued `certificate` for another key.
+
+    Self-signed certificates verify each other if a renewal has kept the key.
+    """
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+        return authority.public_key() != certificate.public_key()
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
-    return True
-
-
-def _read_leaf(path: Path) -> x509.Certificate:
-    """Return the first certificate in a PEM file."""
-    return x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))[0]
 
 
 def ensure_certificate(config: ServerTlsSettings) -> bool:
@@ -371,26 +386,38 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
     create_self_signed("secure-store", hosts, days).save(cert, key)
 
 
-def certificate_problems(path: Path) -> list[str]:
-    """Return warnings about a certificate file, such as an imminent expiry."""
+def certificate_problems(cert: Path, *pin_files: Sequence[Path], min_days: int = 14) -> list[str]:
+    """Return the problems of a node's certificate, and of those that it pins.
+
+    Args:
+        cert: The node's own certificate.
+        pin_files: The files that are pinned for each other process. Only the certificate that
+            expires last is checked, because a renewal leaves the previous one in them.
+        min_days: For how long the certificates must remain valid.
+    """
     try:
-        certificate = _read_certificates(path)[0]
+        certificates = {cert: _read_certificates(cert)[0]}
+        for paths in filter(None, pin_files):
+            pins = [(path, leaf) for path in paths for leaf in _read_leaves(path)]
+            certificates.setdefault(*max(pins, key=lambda pin: pin[1].not_valid_after_utc))
     except ConfigError as e:
         return [str(e)]
-    problems = [validity_problem(path), *_key_usage_problems(certificate)]
-    remaining = certificate.not_valid_after_utc - _now()
-    if remaining.total_seconds() > 0 and remaining.days < 14:
-        problems.append(f"expires in {remaining.days} days")
-    return [f"certificate {path}: {problem}" for problem in problems if problem]
+    return [
+        f"certificate {path}: {problem}"
+        for path, each in certificates.items()
+        for problem in (_validity_problem(_validity(each), min_days), *_key_usage_problems(each))
+        if problem
+    ]
 
 
-def validity_problem(path: Path) -> str:
-    """Return the reason why a certificate is not valid now, or ""."""
-    certificate, now = _read_leaf(path), _now()
-    if now >= certificate.not_valid_after_utc:
-        return "has expired; the nodes no longer accept each other"
-    if now < certificate.not_valid_before_utc:
-        return f"is not valid before {certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}"
+def _validity_problem(validity: Validity, min_days: int = 0) -> str:
+    """Return the reason why a certificate is not valid now and for `min_days`, or ""."""
+    now_s = _now().timestamp()
+    if (days := int((validity.expiry_s - now_s) // 86400)) < min_days:
+        return "has expired" if days < 0 else f"expires in {days} days"
+    if now_s < validity.start_s:
+        start = datetime.datetime.fromtimestamp(validity.start_s, datetime.UTC)
+        return f"is not valid before {start:%Y-%m-%dT%H:%M:%SZ}"
     return ""
 
 

@@ -93,6 +93,7 @@ class WitnessServer:
         self._lifecycle = lifecycle
         self._has_moved = has_moved
         self._relay = relay
+        self._tls = tls
         self._on_fatal = on_fatal
         self._state = witness.start(load_record(data_dir), monotonic_ms())
         self._disk_failure = ""  # Why a write has failed, or "" once the record is stored again.
@@ -111,7 +112,7 @@ class WitnessServer:
 
     def warnings(self) -> list[str]:
         """Return the problems that `GET /readyz` reports. None of them affects the relay."""
-        warnings = list(self.links.peer_warnings())
+        warnings = [*self._tls.warnings(), *self.links.peer_warnings()]
         if self._disk_failure:
             warnings.append(
                 f"{UNWRITABLE} ({self._disk_failure}), so writes stop if either node fails. "

@@ -184,9 +184,7 @@ def _check_master_key(context: DoctorContext) -> list[str]:
 
 def _check_certificates(context: DoctorContext) -> list[str]:
     cert = expand_path(context.cert)
-    problems = certificate_problems(cert) + key_problems(cert, expand_path(context.key))
-    for path in (*context.peer_certs, *context.witness_certs):
-        problems += certificate_problems(expand_path(path))
+    problems = _check_certificate_files(context) + key_problems(cert, expand_path(context.key))
     if not problems:
         problems += _check_certificate_hosts(context, certificate_hosts(cert))
     if context.tls_ca is not None:  # The authority replaces the pins.
@@ -196,6 +194,14 @@ def _check_certificates(context: DoctorContext) -> list[str]:
     if context.witness is not None and not context.witness_certs:
         problems.append("no --witness_cert: the witness shares this node's private key")
     return problems
+
+
+def _check_certificate_files(context: DoctorContext) -> list[str]:
+    return certificate_problems(
+        expand_path(context.cert),
+        [expand_path(path) for path in context.peer_certs],
+        [expand_path(path) for path in context.witness_certs],
+    )
 
 
 def _check_certificate_hosts(context: DoctorContext, hosts: tuple[str, ...]) -> list[str]:
@@ -558,8 +564,7 @@ def doctor_command(
 
 def _run_basic_checks(context: DoctorContext) -> int:
     problems = _check_database(context) + _check_audit_chain(context)
-    for path in (context.cert, *context.peer_certs, *context.witness_certs):
-        problems += certificate_problems(expand_path(path))
+    problems += _check_certificate_files(context)
     key = expand_path(context.key)
     # The default key file is not expected to match a certificate that was given explicitly.
     should_match = context.key != DEFAULT_KEY or context.cert == DEFAULT_CERT

@@ -19,6 +19,7 @@ from secure_store.vendor.nodekit.deployment.certificates import (
     create_self_signed,
     issue,
 )
+from testkit.certificates import dated_certificate
 from testkit.sim.tls import shake_hands
 
 
@@ -88,3 +89,23 @@ def test_new_certificate_is_loaded_only_while_it_is_valid(
     assert presented_certificate(tls) == der(old)
     assert tls.reload_if_changed()
     assert presented_certificate(tls) == der(new)
+
+
+def test_valid_certificates_with_one_key_are_both_pinned(tmp_path: Path) -> None:
+    old = dated_certificate(5)
+    pairs = KeyPair(*old), KeyPair(*dated_certificate(300, key=old.key))
+    for index, own in enumerate(pairs):
+        (tmp_path / str(index)).mkdir()
+        tls = load_tls(tmp_path / str(index), own, *pairs)
+        assert tls.is_peer(presented_certificate(tls))
+
+
+def test_only_the_newest_pin_must_be_valid(tmp_path: Path) -> None:
+    own, old, both = (tmp_path / name for name in ("own", "old", "both"))
+    own.write_bytes(dated_certificate(300).pem)
+    old.write_bytes(dated_certificate(-1).pem)
+    both.write_bytes(old.read_bytes() + own.read_bytes())
+    assert tls_module.certificate_problems(own, [both], [old, both]) == []
+    assert tls_module.certificate_problems(own, [both], [old]) == [
+        f"certificate {old}: has expired"
+    ]

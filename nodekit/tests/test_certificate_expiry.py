@@ -1,0 +1,82 @@
+"""The warnings about certificates that expire soon, and the reloading of expired ones."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from pathlib import Path
+
+import pytest
+
+from nodekit.config.settings import TlsFiles
+from nodekit.config.tls import TlsContexts
+from nodekit.formats.certificates import expiry_warnings, read_validities
+from testkit.certificates import DatedCertificate, dated_certificate
+from testkit.cluster import until
+
+
+def warned(chain: list[DatedCertificate], trusted: list[DatedCertificate]) -> list[str]:
+    own, ca = (read_validities(b"".join(each.pem for each in file)) for file in (chain, trusted))
+    return [text.partition(" at ")[0] for text in expiry_warnings(own, ca, "--ca")]
+
+
+@pytest.mark.parametrize(
+    ("days_left", "life_days", "verb"),
+    [
+        (14.1, 825, None),
+        (13.9, 825, "expires"),
+        (9.1, 90, None),
+        (8.9, 90, "expires"),
+        (0.11, 1, None),
+        (0.09, 1, "expires"),
+        (-400, 1, "expired"),
+    ],
+)
+def test_warning_period_follows_the_lifetime(days_left, life_days, verb) -> None:
+    own = dated_certificate(days_left, life_days)
+    assert warned([own], [own]) == ([f"This node's certificate {verb}"] if verb else [])
+
+
+def test_authority_counts_only_if_the_node_depends_on_it() -> None:
+    old, new = dated_certificate(3, name="old"), dated_certificate(300, name="new")
+    of_old, of_new = dated_certificate(100, issuer=old), dated_certificate(100, issuer=new)
+    assert warned([of_old, old], []) == ["A CA certificate in this node's chain expires"]
+    assert warned([of_old], [old, new]) == ["The trusted certificate in --ca expires"]
+    assert warned([of_new], [old, new]) == []
+
+
+def test_replaced_pin_causes_no_warning() -> None:
+    own, old, new = dated_certificate(99), dated_certificate(-1), dated_certificate(99, name="b")
+    assert warned([own], [old]) == ["The trusted certificate in --ca expired"]
+    assert warned([own], [old, new]) == warned([own], [new, old]) == []
+
+
+def test_warning_appears_without_a_reload(tmp_path: Path, monkeypatch) -> None:
+    files = TlsFiles(tmp_path / "cert", tmp_path / "key", None)
+    dated_certificate(365).install(files.cert, files.key)
+    context, start_s = TlsContexts(files).client, time.time()
+    texts = []
+    for day in (350, 352, 364, 366):
+        monkeypatch.setattr(time, "time", lambda day=day: start_s + day * 86400)
+        texts.append(list(context.warnings()))
+    assert texts[0] == []
+    assert texts[1] == texts[2] != texts[3]  # Only a new text is logged.
+
+
+@pytest.mark.full
+async def test_node_that_has_expired_loads_a_new_authority(tmp_path: Path) -> None:
+    ca = tmp_path / "ca"
+    files = TlsFiles(tmp_path / "cert", tmp_path / "key", ca)
+    old = dated_certificate(99, name="old")
+    ca.write_bytes(old.pem)
+    dated_certificate(3 / 86400, issuer=old).install(files.cert, files.key)
+    client = TlsContexts(files).client
+    expiry_s = read_validities(files.cert.read_bytes())[0].expiry_s
+    await until(lambda: time.time() > expiry_s + 1)
+    ca.write_bytes(old.pem + dated_certificate(99, name="new").pem)
+
+    def reload() -> ssl.SSLContext:
+        client.reload_if_changed()
+        return client.get_current()
+
+    await until(lambda: len(reload().get_ca_certs()) == 2)
