@@ -52,6 +52,7 @@ from aiohttp import web
 from ..config.addresses import is_ip_address
 from ..config.cluster_secret import ClusterSecret
 from ..config.reloading import POLL_INTERVAL_S, Reloadable
+from ..config.tls import ReloadableContext
 from ..http.errors import ApiError
 from ..lifecycle.facts import Report
 from ..lifecycle.lifecycle import Lifecycle
@@ -399,7 +400,10 @@ class PeerLinks(Generic[K, H, M]):
             self._secret_task = start_restarting("cluster secret", follow)
 
     def peer_warnings(self) -> list[str]:
-        """Describe each peer that is outdated, or whose clock, credentials or cluster differ."""
+        """Describe each peer that is outdated, or whose clock, credentials or cluster differ.
+
+        The result also names each certificate of the links that has expired or expires soon.
+        """
         proofs = [
             (url, self.outgoing[key].proofs if key in self.outgoing else None)
             for key, url in self.current_urls.items()
@@ -419,6 +423,11 @@ class PeerLinks(Generic[K, H, M]):
             *sorted(access_warnings),
             *replacement_warnings(self._secret, proofs),
             *(self._lifecycle.warnings() if self._lifecycle else ()),
+            *(
+                self._client_ssl.warnings()
+                if isinstance(self._client_ssl, ReloadableContext)
+                else ()
+            ),
         ]
 
     def report(self, recipient: str, proofs: tuple[str, str] | None) -> PeerReport:
