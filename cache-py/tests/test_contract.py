@@ -55,3 +55,9 @@ async def test_http_contract(check: Any, target: contract.Target) -> None:
 @pytest.mark.parametrize("check", contract.STARTUP, ids=contract.name)
 async def test_startup_contract(check: Any, tmp_path: Path) -> None:
     await check(SERVICE, tmp_path)
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+async def test_certificate_expiry(tmp_path):
+    await contract.expiry_is_reported_until_renewal(SERVICE, tmp_path)

@@ -76,3 +76,9 @@ async def test_openapi_describes_the_fields_of_a_refusal(target):
     # openapi-fetch offers only the fields that all media types of a response have in common.
     for content in document["paths"]["/acquire"]["post"]["responses"]["409"]["content"].values():
         assert content["schema"] == {"$ref": "#/components/schemas/Error"}
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+async def test_certificate_expiry(tmp_path):
+    await contract.expiry_is_reported_until_renewal(SERVICE, tmp_path)

@@ -26,3 +26,9 @@ async def test_common_contract(check, target):
 @pytest.mark.parametrize("check", contract.STARTUP, ids=contract.name)
 async def test_start_and_stop(check, tmp_path):
     await check(SERVICE, tmp_path)
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+async def test_certificate_expiry(tmp_path):
+    await contract.expiry_is_reported_until_renewal(SERVICE, tmp_path)

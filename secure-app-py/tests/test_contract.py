@@ -68,3 +68,7 @@ async def test_common_contract(check: Any, target: contract.Target) -> None:
 @pytest.mark.parametrize("check", contract.STARTUP, ids=contract.name)
 async def test_start_and_stop(check: Any, tmp_path: Path) -> None:
     await check(SERVICE, tmp_path)
+
+
+async def test_certificate_expiry(tmp_path):
+    await contract.expiry_is_reported_until_renewal(SERVICE, tmp_path, "--")

@@ -24,6 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from testkit.contract import documentation, fuzz, peers, requests, responses, startup
+from testkit.contract.expiry import expiry_is_reported_until_renewal
 from testkit.contract.service import Service, Target, running
 
 CHECKS: Final = (
@@ -41,4 +42,12 @@ def name(check: Callable[..., Any]) -> str:
     return check.__name__
 
 
-__all__ = ["CHECKS", "STARTUP", "Service", "Target", "name", "running"]
+__all__ = [
+    "CHECKS",
+    "STARTUP",
+    "Service",
+    "Target",
+    "expiry_is_reported_until_renewal",
+    "name",
+    "running",
+]

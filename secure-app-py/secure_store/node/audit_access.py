@@ -17,7 +17,6 @@ class AuditAccess:
     """The reader of this node's audit log."""
 
     def __init__(self, config: Config, audit: AuditLog, keyring: Keyring) -> None:
-        self._path = config.audit_files[0]
         self._hmac_keys = config.audit_keys == "hmac"
         self._audit = audit
         self._keyring = keyring
@@ -31,7 +30,7 @@ class AuditAccess:
 
     async def entries(self, after_seq: int, limit: int) -> list[bytes]:
         """Return up to `limit` raw audit lines after entry `after_seq`."""
-        return await asyncio.to_thread(read_entries, self._path, after_seq, limit)
+        return await asyncio.to_thread(read_entries, self._audit.readable_path, after_seq, limit)
 
     async def search(self, text: str, before: int, limit: int) -> tuple[list[bytes], int | None]:
         """Search the audit log backward from entry `before`, or from the end if that is 0.
@@ -41,5 +40,5 @@ class AuditAccess:
         """
         before = before or self._audit.seq + 1
         return await asyncio.to_thread(
-            search_entries, self._path, text, before, limit, MAX_SEARCHED_ENTRIES
+            search_entries, self._audit.readable_path, text, before, limit, MAX_SEARCHED_ENTRIES
         )

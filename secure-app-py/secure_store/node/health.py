@@ -75,6 +75,8 @@ class Health:
         self._master_key_monitor = master_key_monitor
         self._metrics = metrics
         self._watches = watches
+        self._tls = tls
+        self._witness_tls = witness_tls
         self._common_metrics = CommonMetrics(
             "secure-store",
             config.node_id,
@@ -149,10 +151,13 @@ class Health:
             *self._issuers.readiness_warnings(),
             *quota_monitor.readiness_warnings(self._engine.view.tokens),
             *self._access_files.readiness_warnings(),
+            *self._audit.readiness_warnings(),
+            *self._tls.warnings(),
+            *(self._witness_tls.warnings("--witness_cert") if self._witness_tls else ()),
             *self._engine.links.peer_warnings(),
             *(witness_link.peer_warnings() if witness_link is not None else ()),
         ]
-        return list(dict.fromkeys(warnings))  # Both links report a peer of another cluster.
+        return list(dict.fromkeys(warnings))  # Both links can report the same problem.
 
     def is_expected(self, problem: str) -> bool:
         """Return whether a planned restart explains a text in `/readyz` or a replication event."""
@@ -230,7 +235,9 @@ class Health:
 
 
 def _certificate_expiry(tls: Tls, witness_tls: Tls | None) -> dict[str, float]:
-    expiry_s = {"own": tls.current.own_expiry_s, "trusted": tls.current.pin_expiry_s}
-    if witness_tls is not None:
-        expiry_s["witness"] = witness_tls.current.pin_expiry_s
-    return expiry_s
+    kinds = {
+        "own": tls.current.chain,
+        "trusted": tls.current.trusted,
+        "witness": witness_tls.current.trusted if witness_tls else [],
+    }
+    return {kind: min(validities).expiry_s for kind, validities in kinds.items() if validities}

@@ -31,6 +31,8 @@ from secure_store.vendor.nodekit.system.files import (
 
 SEGMENT_BYTES = 64 << 20
 _TAIL_BYTES = 64 << 10
+# A MAC can be checked only with the previous line, and one edited line must not make a log foreign.
+_MIN_TAIL_LINES = 4
 
 
 class Sink:
@@ -92,7 +94,7 @@ class Sink:
                 while self._written_bytes < len(view):
                     self._written_bytes += os.write(self._fd, view[self._written_bytes :])
         except OSError as e:
-            self._record_failure(e)
+            self.record_failure(e)
             return False
         self.failure = None
         return True
@@ -125,7 +127,7 @@ class Sink:
                         return False
             except OSError as e:
                 with self.mutex:
-                    self._record_failure(e)
+                    self.record_failure(e)
                 return False
         return True
 
@@ -160,7 +162,8 @@ class Sink:
         # A direct write that fails during the fsync has already reset the count.
         self._written_bytes = max(0, self._written_bytes - written)
 
-    def _record_failure(self, e: OSError) -> None:
+    def record_failure(self, e: OSError) -> None:
+        """Set `failure`, and make the next `append` rewrite everything that is not durable."""
         self.failure = f"{self.path}: {e.strerror or e}"
         self._needs_truncate = True
         self._written_bytes = 0
@@ -228,8 +231,12 @@ def read_tail(path: Path, key: bytes) -> LogTail:
     complete_lines: list[bytes] = []
     for segment in reversed(segments(path)):
         with segment.open("rb") as f:
-            f.seek(max(0, f.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            *lines, rest = f.read().split(b"\n")
+            start, data = f.seek(0, os.SEEK_END), b""
+            # The entry of a transaction names all of its keys, so a line can be very long.
+            while start and data.count(b"\n") <= _MIN_TAIL_LINES:
+                start = f.seek(max(0, start - max(_TAIL_BYTES, len(data))))
+                data = f.read()
+        *lines, rest = data.split(b"\n")
         if segment == path:
             torn_line = rest
         complete_lines = [line + b"\n" for line in lines] + complete_lines

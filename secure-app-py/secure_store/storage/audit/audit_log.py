@@ -3,7 +3,8 @@
 Entries are chained on the event loop, so their sequence numbers are known immediately. A *sink* is
 one copy of the log on disk. Each sink has its own writer thread, and an entry counts as written
 when any one sink has it. A sink that fails or hangs therefore cannot block the others (compare
-Vault issue 18943).
+Vault issue 18943). `/readyz` warns about such a sink. If it fails at startup or falls too far
+behind, it is *abandoned*: it receives no entries until the next start copies them from another one.
 
 There are three levels of urgency:
 
@@ -98,7 +99,6 @@ class AuditLog:
         self._key = keyring.audit_mac_key
         self._encoder = LineEncoder(self._key)
         self._signer = keyring.signer
-        self._path = paths[0]
         self._on_state = on_state
         self._on_lost = on_lost
         self.torn_bytes = 0
@@ -130,37 +130,40 @@ class AuditLog:
         """Repair sinks that end in an incomplete line or lag behind, and return the chain's end.
 
         If entries up to `known_seq` are missing, start new files and skip ahead to sequence numbers
-        that no checkpoint can have covered.
+        that no checkpoint can have covered. A sink that cannot be repaired keeps its `failure`.
+
+        Raises:
+            ConfigError: No sink is usable.
         """
+        tails: dict[Sink, LogTail] = {}
         for sink in sinks:
-            # A pipe stores nothing and may block.
-            if sink.path.exists() and not sink.path.is_file():
-                raise ConfigError(f"audit file {sink.path}: not a regular file; move it elsewhere")
-        try:
-            tails = [_read_own_tail(sink.path, self._key) for sink in sinks]
-            for sink, tail in zip(sinks, tails, strict=True):
+            try:
+                tails[sink] = _read_own_tail(sink.path, self._key)
+            except OSError as e:
+                sink.record_failure(e)
+        # A sink that cannot be written may still be the one that has the most entries.
+        longest = max(tails, key=lambda sink: tails[sink].seq, default=sinks[0])
+        for sink, tail in tails.items():
+            self.has_broken_chain = self.has_broken_chain or not tail.is_chain_valid
+            try:
                 if tail.torn_line:
                     remove_torn_line(sink.path, tail.torn_line)
                     self.torn_bytes += len(tail.torn_line)
-                self.has_broken_chain = self.has_broken_chain or not tail.is_chain_valid
-            longest_index = max(range(len(tails)), key=lambda i: tails[i].seq)
-            for sink, tail in zip(sinks, tails, strict=True):
                 sink.open()
-                if tail.seq < tails[longest_index].seq:
-                    _copy_lines(
-                        (raw for _, raw in entries_after(sinks[longest_index].path, tail.seq)), sink
-                    )
-            if tails[longest_index].seq < known_seq:
-                # Released audit text, in which "it" is the log.
-                self.loss_description = (
-                    f"it ended with entry {tails[longest_index].seq}, and {known_seq} was written"
-                )
-                for sink in sinks:
+                if tail.seq < tails[longest].seq:
+                    _copy_lines((raw for _, raw in entries_after(longest.path, tail.seq)), sink)
+                if tails[longest].seq < known_seq and sink.failure is None:
                     sink.rotate()
-                return known_seq + SEQ_SKIP_AFTER_LOSS, tails[longest_index].mac
-        except OSError as e:
-            raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
-        return tails[longest_index].seq, tails[longest_index].mac
+            except OSError as e:
+                sink.record_failure(e)
+        if all(sink.failure for sink in sinks):
+            raise ConfigError("; ".join(f"audit file {sink.failure}" for sink in sinks))
+        seq, mac, *_ = tails[longest]
+        if seq < known_seq:
+            # Released audit text, in which "it" is the log.
+            self.loss_description = f"it ended with entry {seq}, and {known_seq} was written"
+            return known_seq + SEQ_SKIP_AFTER_LOSS, mac
+        return seq, mac
 
     def start(self) -> None:
         """Start the writer threads."""
@@ -185,6 +188,20 @@ class AuditLog:
         """The total number of fsyncs of all sinks."""
         return sum(worker.fsyncs for worker in self._workers)
 
+    @property
+    def readable_path(self) -> Path:
+        """The path of the first sink that has all entries."""
+        return min(self._workers, key=lambda each: (each.abandoned, bool(each.problem))).sink.path
+
+    def readiness_warnings(self) -> list[str]:
+        """Return a warning for each sink that is not being written, while another one is."""
+        return [
+            f"A copy of the audit log is not being written ({problem}). Free space or repair the "
+            f"disk{', and then restart this node' if worker.abandoned else ''}."
+            for worker in self._workers
+            if self._failure is None and (problem := worker.problem)
+        ]
+
     def check_files(self) -> None:
         """Request an immediate sync, which also detects deleted or rotated files."""
         for worker in self._workers:
@@ -202,7 +219,7 @@ class AuditLog:
 
     def records_since(self, seq: int) -> set[tuple[int, str, str]]:
         """Return (record, request ID, timestamp) of each write logged after entry `seq`."""
-        lines = (line for line, _ in entries_after(self._path, seq))
+        lines = (line for line, _ in entries_after(self.readable_path, seq))
         return {(line.record, line.request_id, line.ts) for line in lines if line.record}
 
     # Adding entries
@@ -466,6 +483,8 @@ def _read_own_tail(path: Path, key: bytes) -> LogTail:
 
     Such a log remains after a restore or a lost disk. No key could verify a continuation of it.
     """
+    if path.exists() and not path.is_file():  # A pipe stores nothing and may block.
+        raise OSError("not a regular file; move it elsewhere")
     if read_tail(path, key).is_foreign:
         # The newest file moves last, so that the next start completes an interrupted move.
         log.warning(
@@ -486,7 +505,7 @@ def _resolve_waiters(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -
 
 
 def _copy_lines(lines: Iterator[bytes], sink: Sink) -> None:
-    """Append lines to a sink durably, or raise `ConfigError`."""
-    while batch := list(islice(lines, COPY_BATCH_LINES)):
-        if not (sink.append(b"".join(batch)) and sink.sync()):
-            raise ConfigError(f"audit file {sink.failure}")
+    """Append lines to a sink durably, until it fails."""
+    while sink.failure is None and (batch := list(islice(lines, COPY_BATCH_LINES))):
+        if sink.append(b"".join(batch)):
+            sink.sync()

@@ -16,6 +16,7 @@ BATCH_INTERVAL_S = 0.1
 RETRY_INTERVAL_S = 0.2
 SLOW_WRITE_S = 0.005  # After a direct write this slow, the thread handles the next writes.
 THREAD_WRITES_AFTER_SLOW = 100
+HUNG_AFTER_S = 10.0  # A sink whose fsync is overdue by this much is reported.
 
 
 class FlushUrgency(IntEnum):
@@ -44,8 +45,9 @@ class SinkWorker:
         self.sink = sink
         self.written: ChainEnd = end  # Replaced atomically, so the loop needs no lock.
         self.durable: ChainEnd = end
-        self.failure: str | None = None
-        self.abandoned = False
+        self.failure = sink.failure
+        # A sink that has failed at startup lacks entries, so appending to it would leave a gap.
+        self.abandoned = sink.failure is not None
         self.fsyncs = 0
         self._on_progress = on_progress
         self._condition = threading.Condition()
@@ -112,6 +114,15 @@ class SinkWorker:
     def backlog_bytes(self) -> int:
         """The number of bytes that are queued or not yet durable."""
         return self._queued_bytes + self.sink.backlog_bytes
+
+    @property
+    def problem(self) -> str | None:
+        """The reason why the sink does not keep up with the log, or None if it does."""
+        deadline = self._sync_deadline
+        is_hung = deadline is not None and time.monotonic() - deadline > HUNG_AFTER_S
+        if self.failure is None and (is_hung or self.abandoned):
+            return f"{self.sink.path}: the disk hangs or is too slow"
+        return self.failure
 
     def abandon(self) -> None:
         """Stop writing to a sink that is too far behind. The next start repairs it."""

@@ -13,12 +13,11 @@ from secure_store.core.keyspace.changes import Destroy, MarkDeleted, PutValue, d
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
-from secure_store.storage.audit.audit_files import newest_record
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import commit_marker
 from secure_store.storage.integrity.commit_marker import CommitMarker, Progress
 from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
-from secure_store.storage.integrity.rollback import detect_rollback
+from secure_store.storage.integrity.rollback import detect_rollback, read_audited_records
 from secure_store.storage.integrity.stray_wal import has_stray_wal
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection
@@ -86,9 +85,10 @@ def _read_audited_records(
 ) -> list[tuple[int, int]]:
     """Return the epoch and the sequence number of the newest record in each audit log."""
     return [
-        newest_record(path, keyring.audit_mac_key, marker.watermark.line)[:2]
-        for path in audit_files
-        if path.is_file()
+        record[:2]
+        for record in read_audited_records(
+            audit_files, keyring.audit_mac_key, marker.watermark.line
+        )
     ]
 
 

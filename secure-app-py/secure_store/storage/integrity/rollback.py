@@ -11,7 +11,7 @@ This check also works if an attacker has rolled back the commit marker together 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from pathlib import Path
 
 from secure_store.config import ConfigError
@@ -19,7 +19,7 @@ from secure_store.storage.audit.audit_files import newest_record
 from secure_store.storage.database.database import Database
 
 
-def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes) -> str:
+def detect_rollback(database: Database, audit_files: Sequence[Path], key: bytes) -> str:
     """Return a description of the rollback, or "" if the database is as new as the audit log.
 
     Only entries after the watermark (the audit position stored in the database) are examined. The
@@ -27,18 +27,12 @@ def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes)
     reason, `database` must have no open transaction.
 
     Raises:
-        ConfigError: An audit file cannot be read.
+        ConfigError: None of the audit files can be read.
     """
     if database.load_state().repair is not None:
         return ""  # The node knows that it lacks records, and is copying them.
-    watermark = database.load_watermark()
-    for path in audit_files:
-        if not path.is_file():
-            continue  # The file does not exist yet, or is a pipe, which would block.
-        try:
-            epoch, record_seq, entry_seq = newest_record(path, key, watermark.line)
-        except OSError as e:
-            raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
+    audited = read_audited_records(audit_files, key, database.load_watermark().line)
+    for epoch, record_seq, entry_seq in audited:
         last = database.last()
         if (epoch, record_seq) > (last.epoch, last.seq) and database.load_state().epoch <= epoch:
             return (
@@ -47,3 +41,23 @@ def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes)
                 "was replaced with an older copy"
             )
     return ""
+
+
+def read_audited_records(
+    audit_files: Sequence[Path], key: bytes, after_seq: int
+) -> list[tuple[int, int, int]]:
+    """Return the `newest_record` of each copy of the audit log that exists and can be read.
+
+    Raises:
+        ConfigError: None of the audit files can be read.
+    """
+    records, failures = [], []
+    for path in audit_files:
+        try:
+            if path.is_file():  # The file may not exist yet, or be a pipe, which would block.
+                records.append(newest_record(path, key, after_seq))
+        except OSError as e:
+            failures.append(f"audit file {e.filename or path}: {e.strerror or e}")
+    if failures and len(failures) == len(audit_files):
+        raise ConfigError("; ".join(failures))
+    return records
