@@ -21,6 +21,7 @@ from secure_store.cli.common import (
     node_options,
 )
 from secure_store.cli.failures import CommandError
+from secure_store.cli.maintenance.backup import open_backup
 from secure_store.cli.parsing import Group
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.core.audit import Checkpoint, VerifyCode, verify
@@ -31,7 +32,7 @@ from secure_store.storage.audit.anchors import (
     read_anchors,
 )
 from secure_store.storage.audit.audit_archive import archive, read_start_marker
-from secure_store.storage.audit.audit_files import raw_lines, segments
+from secure_store.storage.audit.audit_files import raw_lines, read_tail, segments
 from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.cli import progress
@@ -79,6 +80,11 @@ audit_group = Group(
     "--audit_file", metavar="FILE", help="The audit log. Default: <data_dir>/audit/audit.log."
 )
 @click.option(
+    "--backup",
+    metavar="FILE",
+    help="Take the audit keys from this backup of the node, instead of its data directory.",
+)
+@click.option(
     "--anchors",
     "anchor_files",
     multiple=True,
@@ -96,6 +102,7 @@ audit_group = Group(
 def verify_log(
     node: NodeOptions,
     audit_file: str | None,
+    backup: str | None,
     anchor_files: tuple[str, ...],
     peer: str | None,
     peer_cert: str,
@@ -103,14 +110,15 @@ def verify_log(
     """Verify the HMAC chain and compare it with the peer's anchors.
 
     Exit codes: 0 intact, 10 entry edited, 11 entry deleted, 12 entries reordered, 13 log truncated,
-    14 log rewritten, 15 log forked, 16 last line incomplete.
+    14 log rewritten, 15 log forked, 16 last line incomplete. The code is 2 if the log cannot be
+    verified, for example because it was written with other keys.
 
     A node that logs "was written with the keys of another data directory" has moved an old log into
-    damaged-N. To verify that log, pass the old directory as --data_dir and the moved file as
-    --audit_file.
+    damaged-N. To verify that log, pass the moved file as --audit_file, and either the old directory
+    as --data_dir or a backup of it as --backup. A backup needs the master key of its time.
     """
-    data_dir, keyring = node.open()
-    log_path = expand_path(audit_file or data_dir / "audit" / "audit.log")
+    keyring = node.open()[1] if backup is None else open_backup(node, backup)[1]
+    log_path = expand_path(audit_file or node.resolve_data_dir() / "audit" / "audit.log")
     anchors = _load_anchors(keyring, anchor_files, peer, peer_cert)
     if not segments(log_path) and not anchors:
         raise ConfigError(f"{log_path} does not exist")
@@ -118,6 +126,13 @@ def verify_log(
     size = sum(segment.stat().st_size for segment in segments(log_path))
     lines = progress.track("Verifying", raw_lines(log_path), size, len)
     result = verify(lines, keyring.audit_mac_key, anchors, start)
+    # Anchors are signed with the same keyring, so with them a log of other keys is a replaced log.
+    if not (result.entries or anchors) and read_tail(log_path, keyring.audit_mac_key).is_foreign:
+        raise ConfigError(
+            f"cannot verify {log_path}: it was written with other keys. A node has new audit keys "
+            "after a restore or on a new disk, so pass an earlier backup of it as --backup, or its "
+            "earlier directory as --data_dir. If its keys have not changed, the log is forged"
+        )
     if result.code is VerifyCode.OK:
         count = result.entries + 1 - result.first if result.entries else 0
         summary = f"ok: {count} entries"
@@ -168,7 +183,8 @@ def archive_log(
     """Move old log segments to an archive directory.
 
     This command moves every full segment (64 MiB). The node may be running. Afterward, both the
-    remaining log and DIR/audit.log pass `audit verify`.
+    remaining log and DIR/audit.log pass `audit verify`. The segments' numbers keep increasing even
+    if you empty DIR. The command refuses a directory that contains a log with other keys.
 
     A segment is not moved until a write or 10,000 more requests have been logged after it.
     """

@@ -23,7 +23,7 @@ from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
-from secure_store.storage.keyring import read_master_key
+from secure_store.storage.keyring import Keyring, read_master_key
 from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 
 
@@ -156,10 +156,17 @@ def _report_salvage(losses: list[str]) -> None:
         warn(f"warning: {loss}")
 
 
+def open_backup(node: NodeOptions, path: str) -> tuple[Manifest, Keyring]:
+    """Verify a backup, and return its manifest and its keys, or raise `CommandError`."""
+    try:
+        with tempfile.TemporaryDirectory(prefix="secure-store-") as directory:
+            return verify(expand_path(path), _read_backup_master_key(node), Path(directory))
+    except (BackupError, OSError) as e:
+        raise CommandError(e) from None
+
+
 def _verify_backup(node: NodeOptions, path: str) -> None:
-    master_key = _read_backup_master_key(node)
-    with tempfile.TemporaryDirectory(prefix="secure-store-") as directory:
-        manifest, _ = verify(expand_path(path), master_key, Path(directory))
+    manifest, _ = open_backup(node, path)
     owner = f" of {manifest.node}" if manifest.node else ""  # `damaged-N/` names no node.
     echo(
         f"ok: {manifest.keys} keys{owner}, created {manifest.made_at}, "

@@ -3,6 +3,9 @@
 The segments move to another directory, where they can be verified as a log of their own. The
 remaining log no longer starts at entry 1, so an authenticated start marker, `audit.log.begin`,
 tells `audit verify` where it starts.
+
+An operator may move the archived segments elsewhere, where a repeated name would overwrite older
+entries. `audit.log.archived`, next to the log, therefore stores the last number that was used.
 """
 
 from __future__ import annotations
@@ -10,12 +13,19 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from secure_store.config import ConfigError
 from secure_store.core.audit import StartMarker, normalize_line, parse_line
-from secure_store.storage.audit.audit_files import segment_numbers, segment_path, segments
+from secure_store.storage.audit.audit_files import (
+    read_tail,
+    segment_numbers,
+    segment_path,
+    segments,
+)
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
     flush_and_sync,
@@ -25,6 +35,8 @@ from secure_store.vendor.nodekit.system.files import (
 )
 
 _CHUNK_BYTES = 1 << 20
+# Releases up to 0.7.0 stored no number. This many segments (625 GiB) are assumed to exceed theirs.
+_MAX_UNRECORDED_SEGMENTS = 10_000
 
 
 def start_marker_path(log: Path) -> Path:
@@ -51,6 +63,9 @@ def archive(
     Returns:
         The first remaining sequence number and the number of moved segments, or None if there was
         nothing to do.
+
+    Raises:
+        ConfigError: `directory` contains another log.
     """
     # (segment, first sequence number, first line). The last candidate stays and starts the log.
     candidates: list[tuple[Path, int, bytes]] = []
@@ -66,7 +81,7 @@ def archive(
     if not to_move and (seq == 1 or (marker is not None and marker.seq == seq)):
         return None
     if to_move:
-        _copy_segments(log, [segment for segment, _, _ in to_move], directory)
+        _copy_segments(log, to_move, directory / log.name, key)
     marker = StartMarker(seq, hashlib.sha256(line).hexdigest(), reason).with_mac(key)
     write_durably(start_marker_path(log), msgspec.json.encode(marker), like=log)
     for segment, _, _ in to_move:
@@ -75,17 +90,29 @@ def archive(
     return seq, len(to_move)
 
 
-def _copy_segments(log: Path, to_move: list[Path], directory: Path) -> None:
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    target = directory / log.name
+def _copy_segments(
+    log: Path, to_move: list[tuple[Path, int, bytes]], target: Path, key: bytes
+) -> None:
+    if read_tail(target, key).is_foreign:
+        raise ConfigError(
+            f"{target} was written with the keys of another data directory, such as this node's "
+            "previous disk. Choose a new directory for --to"
+        )
+    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not segments(target) and start_marker_path(log).exists():
         write_durably(start_marker_path(target), start_marker_path(log).read_bytes())
     archived = {_read_first_line(existing) for existing in segments(target)}
-    for segment in to_move:
-        # Skip a segment that an interrupted run has already copied.
-        if _read_first_line(segment) not in archived:
-            _copy_file(segment, segment_path(target, max(segment_numbers(target), default=0) + 1))
-    sync_directory(directory)
+    number_path, numbers = log.with_name(f"{log.name}.archived"), segment_numbers(target)
+    with suppress(FileNotFoundError, ValueError):
+        numbers.append(int(number_path.read_bytes()))
+    # Without any record, each earlier entry may have had a segment of its own.
+    number = max(numbers, default=min(to_move[0][1] - 1, _MAX_UNRECORDED_SEGMENTS))
+    for segment, seq, line in to_move:
+        if (seq, line) not in archived:  # An interrupted run may have copied the segment.
+            number += 1
+            _copy_file(segment, segment_path(target, number))
+    sync_directory(target.parent)
+    write_durably(number_path, b"%d\n" % number, like=log)
 
 
 def _read_first_line(segment: Path) -> tuple[int, bytes] | None:

@@ -660,3 +660,52 @@ async def test_log_of_other_keys_is_set_aside_unchanged(
     assert verify(raw_lines(second), keyring.audit_mac_key, (), None).code is VerifyCode.OK
     moved = sorted(second.parent.glob("*/audit.log"))
     assert [path.read_bytes() for path in moved] == [first_log, interim_log]
+
+
+@pytest.mark.parametrize("lengths", [[70_000], [9, 3 << 20], [70_000] * 6, [9, 9, 200_000, 9]])
+@pytest.mark.parametrize("torn_bytes", [0, 100_000])
+async def test_long_entries_do_not_hide_the_end(keyring, tmp_path, lengths, torn_bytes) -> None:
+    path = tmp_path / "audit.log"
+    log = open_log(keyring, path)
+    for length in lengths:
+        await append_entry(log, "x" * length)
+    log.stop()
+    path.write_bytes(path.read_bytes() + b"y" * torn_bytes)
+    log = open_log(keyring, path)
+    log.stop()
+    assert (log.seq, log.torn_bytes, log.has_broken_chain) == (len(lengths), torn_bytes, False)
+
+
+async def fill_segments(keyring: Keyring, path: Path) -> None:
+    log = open_log(keyring, path)
+    log._workers[0].sink._segment_bytes = 1000
+    for _ in range(12):
+        await append_entry(log, "x")
+    log.stop()
+
+
+@pytest.mark.parametrize("is_number_stored", [True, False])
+async def test_emptied_archive_repeats_no_name(keyring, tmp_path, is_number_stored) -> None:
+    path, directory, offsite = tmp_path / "audit.log", tmp_path / "away", tmp_path / "offsite"
+    offsite.mkdir()
+    for _ in range(3):
+        await fill_segments(keyring, path)
+        start, _ = archive(path, directory, keyring.audit_mac_key, up_to_seq=99, reason="")
+        for file in directory.glob("audit.log.0?????"):
+            file.replace(offsite / file.name)
+        if not is_number_stored:  # As after an archive by release 0.7.0.
+            (tmp_path / "audit.log.archived").unlink()
+    result = verify(raw_lines(offsite / "audit.log"), keyring.audit_mac_key)
+    assert (result.code, result.entries) == (VerifyCode.OK, start - 1)
+    numbers = audit_files.segment_numbers(offsite / "audit.log")
+    assert (numbers == list(range(1, len(numbers) + 1))) == is_number_stored
+
+
+async def test_archive_of_another_log_is_refused(keyring, tmp_path) -> None:
+    path, directory = tmp_path / "audit.log", tmp_path / "away"
+    await fill_segments(Keyring.open_or_create(tmp_path / "o", b"m" * 32), directory / "audit.log")
+    await fill_segments(keyring, path)
+    before = segments(path), sorted(directory.iterdir())
+    with pytest.raises(ConfigError, match="another data directory"):
+        archive(path, directory, keyring.audit_mac_key, up_to_seq=99, reason="")
+    assert (segments(path), sorted(directory.iterdir())) == before
