@@ -8,6 +8,8 @@ The rules are:
 
 * An error is `definite` only if no attempt can have taken effect. A load balancer's error page
   counts as no response.
+* The nodes recognize the retry of a write only if it has the same token. A write whose outcome is
+  unknown therefore keeps its token, even if a login or the token function has supplied a new one.
 * A node names its peer in the header `X-Peer-Url` of each authenticated response. Polling a status
   route instead would add audit entries and consume the uses of a limited token.
 * Reads send `X-Read-From: primary`, because an open connection may lead to a former primary.
@@ -49,7 +51,7 @@ from secure_store.vendor.nodekit.client.messages import (
 )
 from secure_store.vendor.nodekit.client.nodes import Health
 from secure_store.vendor.nodekit.client.numbering import RequestNumbering
-from secure_store.vendor.nodekit.client.review import Verdict
+from secure_store.vendor.nodekit.client.review import Verdict, not_a_node
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
 from secure_store.vendor.nodekit.client.streams import Event
@@ -76,6 +78,8 @@ _UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a 5
 # must apply to the token that the application has received, which it may have passed on.
 _TOKEN_PATHS = ("/login", "/tokens/self/renew")
 
+_KEY_PATHS = ("/get", "/history", "/delete", "/undelete", "/destroy", "/txn")
+
 
 class ClientClosedError(errors.UnavailableError):
     """The client was closed while a request was in flight."""
@@ -89,7 +93,10 @@ class _Pair(NodeGroup):
             return WrongServiceVerdict("this is a witness, not a secure-store node")
         if is_throttled_token(response) and not self.settings.token.is_dynamic:
             return None  # Waiting cannot make the token valid, and would delay the next login.
-        return super().review(response)
+        verdict = super().review(response)
+        if verdict is None and _is_foreign_not_found(response):
+            return not_a_node(SERVICE, response)
+        return verdict
 
     def cannot_validate_token(self, response: Response | None) -> bool:
         """Return whether a replica could not validate the token, and no other node responds."""
@@ -108,7 +115,13 @@ class _Pair(NodeGroup):
             return None if is_final else self.review(response)
 
         attempt = await Delivery(
-            first_attempt, limits, self.settings, self.monitor, self.transport, review
+            first_attempt,
+            limits,
+            self.settings,
+            self.monitor,
+            self.transport,
+            review,
+            keeps_token=first_attempt.request.safety is not Safety.READ,
         ).run(stall_s)
         if (response := attempt.response) is not None and _is_token_unverified(response):
             message = f"{response.url}: Primary is not reached: {_UNVERIFIED_TOKEN}"
@@ -421,6 +434,16 @@ def _find_node_without_primary(error: errors.UnavailableError) -> str | None:
     if response is None or response.fields().get("error") not in _NO_PRIMARY_ERRORS:
         return None
     return response.url
+
+
+def _is_foreign_not_found(response: Response) -> bool:
+    """Return whether a 404 for a key comes from another program, and so proves nothing."""
+    return (
+        response.status == 404
+        and response.request is not None
+        and response.request.target.partition("?")[0] in _KEY_PATHS
+        and response.fields().get("error") != "Key not found"
+    )
 
 
 def _is_token_unverified(response: Response | None) -> bool:

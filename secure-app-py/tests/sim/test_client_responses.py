@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from aiohttp import web
 
-from secure_store import Forbidden, SecureClient, SecureError, Trust
+from secure_store import Forbidden, NotFound, SecureClient, SecureError, Trust, WrongService
 from testkit.sim.streams import StreamLoop, run_streaming
 
 pytestmark = pytest.mark.sim
@@ -22,6 +22,7 @@ EVENT_STREAM = {"Content-Type": "text/event-stream"}
 def run_client(
     respond: Callable[[web.BaseRequest], web.Response],
     script: Callable[[SecureClient], Awaitable[None]],
+    get_token: Callable[[], str] | None = None,
 ) -> None:
     """Run `script` in virtual time, with a client of a server that calls `respond`."""
 
@@ -33,7 +34,8 @@ def run_client(
         await runner.setup()
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         await web.TCPSite(runner, HOST, PORT, ssl_context=tls).start()
-        async with SecureClient(f"https://{HOST}:{PORT}", "t", tls=Trust(pin="00" * 32)) as store:
+        token, trust = get_token or "t", Trust(pin="00" * 32)
+        async with SecureClient(f"https://{HOST}:{PORT}", token, tls=trust) as store:
             await script(store)
 
     run_streaming(main, Random(1))
@@ -111,3 +113,34 @@ def test_watch_backs_off_when_streams_end_immediately() -> None:
 
     run_client(respond, script)
     assert 60 < len(requests) < 600
+
+
+def test_write_keeps_the_first_token_that_may_have_been_accepted() -> None:
+    tokens, seen = ["rejected"], []
+    responses = [
+        node_response(401, error="Authorization token required or invalid"),
+        node_response(503, error="Outcome unknown", definite=False),
+        node_response(401, error="Authorization token required or invalid"),
+        node_response(200),
+    ]
+
+    def respond(request: web.BaseRequest) -> web.Response:
+        seen.append(request.headers["Authorization"].removeprefix("Bearer "))
+        tokens.append(f"token{len(seen)}")
+        return responses.pop(0)
+
+    async def script(store: SecureClient) -> None:
+        await store.set("k", 1)
+
+    run_client(respond, script, lambda: tokens[-1])
+    assert seen == ["rejected", "token1", "token1", "token1"]
+
+
+@pytest.mark.parametrize("error", ["Key not found", "Not Found"])
+def test_only_a_nodes_404_means_that_a_key_is_missing(error: str) -> None:
+    async def script(store: SecureClient) -> None:
+        for call in (store.get, store.history, store.delete):
+            with pytest.raises(NotFound if error == "Key not found" else WrongService):
+                await call("k")
+
+    run_client(lambda _: web.json_response({"error": error}, status=404), script)
