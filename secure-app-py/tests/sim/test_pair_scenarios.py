@@ -329,3 +329,9 @@ async def test_write_whose_audit_entry_fails_counts_as_unknown(pair: SimulatedPa
         reply = await pair.set(pair.a, "k", 1)
     assert (reply.status, reply.json["definite"]) == (503, False)
     assert (await pair.get(pair.a, "/metrics")).json["writes_unknown"] == 1
+
+
+@simulated()
+async def test_replacement_by_the_peer_is_no_warning(pair: SimulatedPair) -> None:
+    pair.a.node.report_event("apart", "replaced")
+    assert pair.a.has_logged("INFO apart: replaced")

@@ -39,7 +39,7 @@ class _JwkUsage(msgspec.Struct, frozen=True):
 
     kty: Literal["RSA", "EC", "OKP"]
     kid: str = ""
-    alg: str = ""
+    alg: str | None = None
     use: str = "sig"
     key_ops: tuple[str, ...] = ("verify",)
 
@@ -73,7 +73,7 @@ def from_jwks(members: Iterable[Any]) -> tuple[PublicKey, ...]:
             if usage.use == "sig" and "verify" in usage.key_ops and "d" not in member:
                 # PyJWT would choose its parser by `alg`, which `_to_public_key` has yet to check.
                 key = jwt.PyJWK({**member, "alg": None}).key
-                keys.add(_to_public_key(key, usage.kid, usage.alg))
+                keys.add(_to_public_key(key, usage.kid, usage.alg or ""))
     return tuple(sorted(keys))
 
 

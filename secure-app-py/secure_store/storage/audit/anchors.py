@@ -105,12 +105,13 @@ class AnchorFile:
         """Drop every other checkpoint in the older half of the file.
 
         This loses no protection, because truncating or rewriting the log also invalidates the
-        newest checkpoints.
+        newest checkpoints. The lines are copied without another check of their signatures, which
+        would take seconds.
         """
-        pinned_key, checkpoints = read_anchors(self.path)
+        pinned_key, *checkpoints = self.path.read_bytes().splitlines(keepends=True)
         half = len(checkpoints) // 2
         retained = checkpoints[:half:2] + checkpoints[half:]
-        write_durably(self.path, msgspec.json.Encoder().encode_lines([pinned_key, *retained]))
+        write_durably(self.path, b"".join([pinned_key, *retained]))
 
 
 def read_pinned_key(path: Path) -> PinnedKey:

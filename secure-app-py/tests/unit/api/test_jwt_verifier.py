@@ -176,3 +176,7 @@ def test_rejection_quotes_the_presented_value_only(change, ending):
         verify(text, issuer="expected", bound_claims={"project": "expected"})
     assert str(raised.value).endswith(ending)
     assert not any(value in str(raised.value) for value in ("expected", AUDIENCE, SUBJECT))
+
+
+def test_null_algorithm_of_a_key_counts_as_omitted():
+    assert keys.from_jwks([{**signer().jwk, "alg": None}])
