@@ -10,6 +10,7 @@ common clients. The remaining ones follow, apart from those of KV mounts, which 
 
 * A key keeps 20 versions, or as many as its own `max_versions`. Vault keeps 10, or as many as the
   mount's setting.
+* A key's `created_time` is that of its oldest remaining version. Vault keeps the first one's.
 * A key's `cas_required`, `max_versions` and `delete_version_after` also apply to the native
   `POST /set`.
 * Undeleting a version does not change its `delete_version_after` period. Vault restarts the period.

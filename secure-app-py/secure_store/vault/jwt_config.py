@@ -18,7 +18,8 @@ Set exactly one of the first three fields.
   default accepts any `iss`.
 * `jwt_supported_algs`: Some of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, ES512 and
   EdDSA. The default is a key's `alg`, or else all that suit its type. RSA keys need 2,048 to 8,192
-  bits.
+  bits. A key is ignored if its `alg` is none of these, such as `Ed25519`, or if it has `key_ops`
+  without `verify`.
 * `default_role`: The JWT role for a login that names none.
 
 ## A `kubernetes` mount
