@@ -147,3 +147,29 @@ async def test_start_on_full_disk_names_cause_and_remedy(
         await cluster.start_all()
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=a")).json["value"] == 1
+
+
+async def test_full_disk_of_one_audit_copy_causes_a_warning(
+    tmp_path: Path, small_disk: Path
+) -> None:
+    copies = small_disk / "audit.log", tmp_path / "other" / "audit.log"
+
+    def argv(view: NodeView) -> list[str]:
+        flags = "--id=a", f"--addr={view.bind()}", "--data_dir=node"
+        return [sys.executable, str(MAIN), *flags, *(f"--audit_file={path}" for path in copies)]
+
+    async with Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN) as one:
+        fill_file_system(small_disk / "filler")
+        for run in range(2):
+            async with one.client(0) as admin:
+                for number in range(40):  # More than the rest of the file's last page can hold.
+                    assert (await set_value(admin, f"key-{run}-{number}", 1)).status == 200
+                await one.nodes[0].wait_log(f"{copies[0]}: No space left on device")
+                assert (await http_get(admin, "/readyz")).json["status"] == "ready"
+                assert f"key-{run}-39" in str((await http_get(admin, "/audit?limit=999")).json)
+            assert await one.terminate_all() == [0]
+            if run:
+                (small_disk / "filler").unlink()
+            await one.start_all()
+        assert await one.terminate_all() == [0]
+    assert copies[0].read_bytes() == copies[1].read_bytes()

@@ -333,5 +333,5 @@ async def test_write_whose_audit_entry_fails_counts_as_unknown(pair: SimulatedPa
 
 @simulated()
 async def test_replacement_by_the_peer_is_no_warning(pair: SimulatedPair) -> None:
-    pair.a.node.report_event("apart", "replaced")
-    assert pair.a.has_logged("INFO apart: replaced")
+    pair.a.process.call(lambda: pair.a.node.report_event("apart", "replaced"))
+    await pair.until(lambda: pair.a.has_logged("INFO apart: replaced"), 0.1)
