@@ -162,6 +162,7 @@ class StoreNode:
             config.audit_files,
             on_state=self.on_audit_state,
             on_lost=self.on_audit_lost,
+            halt=self.on_fatal,
             known_seq=database.load_watermark().line,
         )
         self.audit_access = AuditAccess(config, audit, keyring)

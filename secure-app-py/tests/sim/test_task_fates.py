@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
+from secure_store.storage.audit.audit_worker import SinkWorker
 from store_support.liveness import StoreLiveness
 from store_support.simulated_pair import SimulatedPair, simulated
-from testkit.sim.task_fates import PLANTED, Fate, TaskFates
+from testkit.sim.task_fates import PLANTED, Fate, PlantedError, TaskFates
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -29,3 +32,11 @@ async def test_no_task_stops_silently(pair: SimulatedPair) -> None:
             await store.set("key", 1)
             await tasks.check({}, in_clients=True)
             assert "PeerLinks._dial" in await tasks.check(NODE_FATES)
+
+
+@simulated()
+async def test_node_halts_if_its_audit_thread_fails(pair: SimulatedPair) -> None:
+    pair.expected_errors.append(PLANTED)
+    with mock.patch.object(SinkWorker, "_reset_sync_deadline", side_effect=PlantedError(PLANTED)):
+        await pair.get(pair.b, "/get?key=a")
+        await pair.until(lambda: pair.b.exit_codes == [1], 10)

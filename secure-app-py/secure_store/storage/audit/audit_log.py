@@ -80,6 +80,7 @@ class AuditLog:
         paths: The path of each sink.
         on_state: Called with the reason when the log fails, and with None when it recovers.
         on_lost: Called with a description when a file was deleted, replaced or truncated.
+        halt: Called with the reason if a writer thread has raised an unexpected exception.
         known_seq: An entry that is known to have been durable before this start.
     """
 
@@ -92,6 +93,7 @@ class AuditLog:
         *,
         on_state: Callable[[str | None], None],
         on_lost: Callable[[str], None] = lambda _: None,
+        halt: Callable[[str], None] = lambda _: None,
         known_seq: int = 0,
     ) -> None:
         self._node_id = node_id
@@ -100,7 +102,7 @@ class AuditLog:
         self._encoder = LineEncoder(self._key)
         self._signer = keyring.signer
         self._on_state = on_state
-        self._on_lost = on_lost
+        self._on_lost, self._halt = on_lost, halt
         self.torn_bytes = 0
         self.loss_description = ""
         """A description of the entries that were lost since the last run, if any."""
@@ -405,6 +407,8 @@ class AuditLog:
     def _update_progress(self) -> None:
         """Wake up waiters, detect failure or recovery, and abandon lagging sinks."""
         for worker in self._workers:
+            if worker.crash is not None:
+                self._halt(f"writing {worker.sink.path} failed: {worker.crash!r}")
             while worker.sink.loss_reports:
                 self._on_lost(worker.sink.loss_reports.popleft())
         active = [sink_worker for sink_worker in self._workers if not sink_worker.abandoned]

@@ -5,12 +5,15 @@ The event loop may also write to the sink directly, which avoids waking the thre
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
 from enum import IntEnum
 
 from secure_store.storage.audit.audit_files import Sink
+
+log = logging.getLogger(__name__)
 
 BATCH_INTERVAL_S = 0.1
 RETRY_INTERVAL_S = 0.2
@@ -38,7 +41,7 @@ class SinkWorker:
     """The thread that writes one sink.
 
     The public methods are for the event loop. `on_progress` is called in the thread after each
-    write.
+    write, and after an unexpected exception has ended the thread.
     """
 
     def __init__(self, sink: Sink, end: ChainEnd, on_progress: Callable[[], None]) -> None:
@@ -48,6 +51,7 @@ class SinkWorker:
         self.failure = sink.failure
         # A sink that has failed at startup lacks entries, so appending to it would leave a gap.
         self.abandoned = sink.failure is not None
+        self.crash: Exception | None = None  # The exception that has ended the thread.
         self.fsyncs = 0
         self._on_progress = on_progress
         self._condition = threading.Condition()
@@ -140,7 +144,12 @@ class SinkWorker:
             self._condition.notify()
 
     def _run(self) -> None:
-        self._write_until_stopped()
+        try:
+            self._write_until_stopped()
+        except Exception as error:
+            log.exception("the writer of %s failed", self.sink.path)
+            self.crash = error
+            self._on_progress()
         with self.sink.mutex:
             self.sink.close()
 
