@@ -42,7 +42,7 @@ class Alarm:
         self,
         call_soon: Callable[..., None],
         clock: Callable[[], float],
-        callback: Callable[[], None],
+        callback: Callable[[], object],
     ) -> None:
         self._call_soon = call_soon
         self._now = clock

@@ -36,7 +36,11 @@ class Lease:
         self.tokens = tokens_by_name(grant)
         self.duration_s = math.inf if ttl_ms is None else ttl_ms / 1000
         self.expires_s = math.inf
-        self.renew_at_s = 0.0
+        self.interval_s = min(self.duration_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S)
+        self.renew_at_s = 0.0  # When a renewal is due. Only a response advances this time.
+        # The earliest times for the next keepalive, and for the next regular one (see `renewal`).
+        # The first is infinite while a round of keepalives includes the lease.
+        self.retry_at_s = self.regular_at_s = 0.0
         self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
         self.open_releases = 0  # How many attempts to release the locks have not finished.
         self.released_count = 0  # How many locks the finished attempts have released.
@@ -56,6 +60,11 @@ class Lease:
         """The time until the lease expires unless it is renewed, or 0 if it is no longer held."""
         return 0.0 if self.lost or self.block_ended else max(0.0, self.expires_s - self._clock())
 
+    @property
+    def next_keepalive_s(self) -> float:
+        """The time at which to send a keepalive, unless a response arrives first."""
+        return max(self.renew_at_s, self.retry_at_s)
+
     def mark_lost(self) -> None:
         """Mark the lease as lost, unless the block has already ended."""
         if not self.block_ended:
@@ -72,12 +81,10 @@ class Lease:
 
     def extend(self, sent_s: float, remaining_s: float) -> None:
         """Record that `remaining_s` was left on the lease at some time after `sent_s`."""
-        if not self.lost:
-            self.expires_s = sent_s + remaining_s
-            # The response to a retried acquire may leave much less than the full duration.
-            self.renew_at_s = sent_s + min(
-                remaining_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S
-            )
+        # The response to a retried acquire may leave much less than the full duration.
+        renew_at_s = sent_s + min(remaining_s / KEEPALIVES_PER_LEASE, self.interval_s)
+        if not self.lost and renew_at_s >= self.renew_at_s:  # Responses may arrive out of order.
+            self.expires_s, self.renew_at_s = sent_s + remaining_s, renew_at_s
 
 
 def tokens_by_name(body: Mapping[str, Any]) -> dict[str, int]:

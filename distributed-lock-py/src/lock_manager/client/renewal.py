@@ -1,4 +1,16 @@
-"""The renewal of a client's leases, on a background event loop."""
+"""The renewal of a client's leases, on a background event loop.
+
+A keepalive without a response may be waiting for a slow cluster, or for a frozen leader. The first
+calls for patience, and the second for a new request. The client cannot know which, so it does both:
+
+* A lease's regular keepalive stays open for the duration of the lease, up to 30 s.
+* While it is late, retries are sent beside it. Each starts a new search for the leader, and is
+  abandoned when the next one starts.
+
+For example, a lease of 10 s has a regular keepalive at 0 s, and retries at 1.5 s and 3 s. A third
+of the lease has then passed, so the keepalive at 4.5 s is a regular one again. The first response
+ends the retries.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +21,14 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
 from lock_manager.client.background import Alarm
-from lock_manager.client.errors import LockError, Misconfigured, Unavailable
+from lock_manager.client.errors import LockError
 from lock_manager.client.leases import KEEPALIVES_PER_LEASE, Lease
 from lock_manager.client.protocol import RETRY_PAUSE_S, LockProtocol
+from lock_manager.vendor.nodekit.system.tasks import BackgroundTasks
 
-# The bounds on how long one keepalive is retried. The upper bound is low because leases that are
-# granted in the meantime are not renewed until the next keepalive.
-MIN_KEEPALIVE_TIMEOUT_S = 0.05
-MAX_KEEPALIVE_TIMEOUT_S = 1.5
+# The bounds on the time after which a keepalive is late. Between them, it is the renewal interval.
+MIN_LATE_KEEPALIVE_S = 0.05
+MAX_LATE_KEEPALIVE_S = 1.5
 MAX_KEEPALIVE_TOKENS = 500  # This keeps a keepalive below 1 MiB, even with the longest names.
 
 log = logging.getLogger(__name__)
@@ -41,12 +53,15 @@ class Renewer:
         after_renewal: Callable[[], None],
     ) -> None:
         self._protocol = protocol
+        self._now = protocol.cluster.transport.now
         self._after_renewal = after_renewal
         self._leases: dict[Lease, Callable[[], None]] = {}
-        self._renewal = Alarm(call_soon, protocol.cluster.transport.now, self._start_renewal)
+        self._renewal = Alarm(call_soon, self._now, lambda: self._tasks.spawn(self._run_round()))
         # A keepalive may still be waiting for its response when a lease expires.
-        self._expiry = Alarm(call_soon, protocol.cluster.transport.now, self._report_losses)
-        self._task: asyncio.Task[None] | None = None
+        self._expiry = Alarm(call_soon, self._now, self._report_losses)
+        self._tasks = BackgroundTasks(
+            lambda error: log.error("lease renewal failed, retrying", exc_info=error)
+        )
 
     def add(self, lease: Lease, on_lost: Callable[[], None]) -> None:
         """Start renewing a lease. `on_lost` is called on the background loop if it is lost."""
@@ -65,55 +80,70 @@ class Renewer:
         self._schedule_next()
 
     async def close(self) -> None:
-        """Cancel the timers and the renewal in progress."""
+        """Cancel the timers and the keepalives in flight."""
         self._leases.clear()
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
+        await self._tasks.stop()
         await self.cancel_idle_timers()
 
-    def _start_renewal(self) -> None:
-        if self._task is None:  # Otherwise that task schedules the next renewal.
-            self._task = asyncio.create_task(self._renew_if_due(), name="lock keepalive")
-
-    async def _renew_if_due(self) -> None:
+    async def _run_round(self) -> None:
+        """Send the keepalives that are due. Rounds may overlap, but they never share a lease."""
+        now_s = self._now()
+        idle = [lease for lease in list(self._leases) if lease.retry_at_s < math.inf]
+        leases = [lease for lease in idle if lease.next_keepalive_s <= now_s]
+        # A mere retry leaves out the other leases, because the cluster may be overloaded.
+        if any(lease.regular_at_s <= now_s for lease in leases):
+            leases = idle
         try:
-            leases, now_s = list(self._leases), self._protocol.cluster.transport.now()
-            if any(lease.renew_at_s <= now_s for lease in leases):
+            if leases:
                 await self._renew(leases)
                 self._after_renewal()
         finally:
-            self._task = None
+            for lease in leases:
+                lease.retry_at_s = now_s + min(lease.interval_s, RETRY_PAUSE_S)
             self._schedule_next()
 
     def _schedule_next(self) -> None:
+        due_s = min((lease.next_keepalive_s for lease in list(self._leases)), default=math.inf)
+        self._renewal.set(due_s)
         self._report_losses()
-        self._renewal.set(min((lease.renew_at_s for lease in list(self._leases)), default=math.inf))
+        if not self._leases:  # Regular keepalives may still be open.
+            self._tasks.cancel_all()
 
     def _report_losses(self) -> None:
         for lease, on_lost in list(self._leases.items()):
             if lease.lost:
                 self.remove(lease)
-                on_lost()
+                # The loop logs a callback's exception, which then affects no other lease.
+                asyncio.get_running_loop().call_soon(on_lost)
         self._expiry.set(min((lease.expires_s for lease in list(self._leases)), default=math.inf))
 
     async def _renew(self, leases: list[Lease]) -> None:
-        interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE
-        timeout_s = min(max(interval_s, MIN_KEEPALIVE_TIMEOUT_S), MAX_KEEPALIVE_TIMEOUT_S)
-        now = self._protocol.cluster.transport.now
-        started_s = now()
+        """Send keepalives, and wait until all have ended or are late."""
+        for lease in leases:
+            lease.retry_at_s = math.inf
+        self._schedule_next()  # Another lease may become due during this round.
+        interval_s = min(lease.interval_s for lease in leases)
+        late_s = min(max(interval_s, MIN_LATE_KEEPALIVE_S), MAX_LATE_KEEPALIVE_S)
+        cluster = self._protocol.cluster
+        node, started_s = cluster.nodes.preferred, self._now()
+        keepalives = [
+            self._tasks.spawn(self._send_keepalive(group, started_s, late_s))
+            for group in _keepalive_groups(leases)
+        ]
+        _, late = await asyncio.wait(keepalives, timeout=late_s)
+        if late:  # The retries start at another node, unless this one has responded to a probe.
+            cluster.monitor.suspect(node, started_s)
+
+    async def _send_keepalive(self, group: list[Lease], now_s: float, timeout_s: float) -> None:
+        """Renew a group of leases. `timeout_s` applies unless a regular keepalive is due."""
+        if any(lease.regular_at_s <= now_s for lease in group):
+            timeout_s = KEEPALIVES_PER_LEASE * max(lease.interval_s for lease in group)
+            for lease in group:
+                lease.regular_at_s = now_s + lease.interval_s
         try:
-            async with asyncio.TaskGroup() as keepalives:
-                for group in _keepalive_groups(leases):
-                    keepalives.create_task(self._protocol.renew(group, timeout_s=timeout_s))
-        except* LockError as errors:
-            error = errors.exceptions[0]
+            await self._protocol.renew(group, timeout_s=timeout_s)
+        except LockError as error:
             log.warning("keepalive failed: %s", error)
-            # After a timeout, retry immediately, because the leases are running out.
-            if isinstance(error, Misconfigured) or not isinstance(error, Unavailable):
-                await asyncio.sleep(RETRY_PAUSE_S)
-            elif (pause_s := started_s + min(timeout_s, RETRY_PAUSE_S) - now()) > 0:
-                await asyncio.sleep(pause_s)  # A long `Retry-After` makes a request fail early.
 
 
 def _keepalive_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
