@@ -6,7 +6,8 @@ import asyncio
 import os
 import shutil
 import sys
-from contextlib import aclosing, asynccontextmanager, closing, suppress
+import threading
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from importlib import import_module
 from pathlib import Path
 
@@ -139,6 +140,48 @@ async def test_calls_use_the_new_credentials(tmp_path, package):
                 await node.rotate_everything()
                 results = [await call(client), call(blocking)]
     assert list(map(type, results)) == list(map(type, first_results))
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize("package", CALLS)
+async def test_calls_continue_while_the_token_function_hangs(
+    tmp_path, monkeypatch, package, is_blocking
+):
+    def read_token():
+        if not is_released.is_set():
+            is_hung.set()
+            assert is_released.wait(60)
+            is_hung.clear()
+        return node.token_file.read_text()
+
+    async def run_call():
+        return await (asyncio.to_thread(call, client) if is_blocking else call(client))
+
+    name, call = CALLS[package]
+    module = import_module(f"{package}.blocking" if is_blocking else package)
+    monkeypatch.setattr(f"{package}.vendor.nodekit.client.credentials.TOKEN_CACHE_S", 0)
+    is_hung, is_released = threading.Event(), threading.Event()
+    is_released.set()
+    async with running_node(package, tmp_path) as node, AsyncExitStack() as stack:
+        client = getattr(module, name)(node.url, **node.options | {"token": read_token})
+        if is_blocking:
+            stack.enter_context(closing(client))
+        else:
+            await stack.enter_async_context(client)
+        stack.callback(is_released.set)
+        await run_call()
+        is_released.clear()
+        await node.restart()  # The queue's client needs the token only for a new connection.
+        await run_call()
+        await until(is_hung.is_set)
+
+        await node.rotate_token()
+        await node.restart()
+        rejected = asyncio.create_task(run_call())
+        await asyncio.wait([rejected], timeout=3)  # This outlasts the retries for a new token.
+        assert not rejected.done()
+        is_released.set()
+        await rejected
 
 
 async def test_consumer_keeps_receiving(tmp_path):

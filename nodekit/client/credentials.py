@@ -7,9 +7,13 @@ import logging
 import math
 import os
 import ssl
+import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,10 +21,17 @@ from ..config.reloading import Reloadable
 from ..config.settings import ConfigError
 from ..config.tls import client_context, describe_load_error
 from ..formats import encoding
+from .runtime import forking
+from .runtime.background import Waiter, start_thread_or_greenlet
 
 log = logging.getLogger(__name__)
 
 TOKEN_CACHE_S = 1.0  # How long the result of a token function is used, unless a node rejects it.
+# How long a request waits for a token function before it uses the previous token.
+TOKEN_WAIT_S = 0.02
+# After this time, a call of a token function may be hung, so another may start beside it. The time
+# doubles with each further call, which limits the number of threads.
+HUNG_CALL_S = 5.0
 # A node that has not yet reloaded its tokens file rejects a new token for up to this long.
 TOKEN_ROLLOUT_S = 2.0
 AUTH_STATUSES = (401, 403)
@@ -30,7 +41,7 @@ Token = str | Callable[[], str | None]
 
 
 class TokenState(NamedTuple):
-    """Whether the current token differs from a rejected one, and `BearerToken.is_new`."""
+    """Whether the token differs from a rejected one, and whether a node may not know it yet."""
 
     is_replaced: bool
     is_new: bool
@@ -38,6 +49,9 @@ class TokenState(NamedTuple):
 
 class BearerToken:
     """The token that a client currently sends. Any thread may use this object.
+
+    A token function may block, for example on a secret store that is down. After its first call, it
+    therefore runs in a thread of its own, and requests use the previous token in the meantime.
 
     Attributes:
         is_dynamic: Whether the token comes from a function.
@@ -48,13 +62,9 @@ class BearerToken:
     """
 
     def __init__(self, source: Token | None = None) -> None:
-        self._expires_s = math.inf
-        self._changed_s = -math.inf
+        self._started_count = 0  # The number of the latest call in a thread.
         self._calling_threads: set[int] = set()
         self._has_warned = False
-        self.source: Token | None = None
-        self._value: str | None = None
-        self.is_dynamic = False
         self.set(source)
 
     def set(self, source: Token | None) -> None:
@@ -63,27 +73,73 @@ class BearerToken:
             raise TypeError(
                 "token must be a string or a regular function, not a coroutine function"
             )
-        self._value = _call(source) if callable(source) else check_token(source)
-        self.source = source
+        value = _call(source) if callable(source) else check_token(source)
+        # The highest number of a call that has ended. The results of earlier calls are outdated.
+        self._finished_count = self._started_count
+        self._value, self._changed_s, self.source = value, -math.inf, source
         self.is_dynamic = callable(source)
-        self._expires_s = time.monotonic() + TOKEN_CACHE_S
+        self._started_s = time.monotonic()  # When the latest call started.
 
     def get(self) -> str | None:
         """Return the token for the next request."""
-        if self.is_dynamic and time.monotonic() >= self._expires_s:
-            return self.refresh()
+        if self.is_dynamic:
+            self._start_call(TOKEN_CACHE_S)
         return self._value
 
-    def refresh(self) -> str | None:
-        """Call the function now, and return the token. If that fails, keep the previous token."""
-        source, thread = self.source, threading.get_ident()
+    async def compare(
+        self,
+        rejected: str | None,
+        sleep: Callable[[float], Awaitable[None]],
+        has_time: Callable[[], bool] = lambda: True,
+    ) -> TokenState:
+        """Compare the function's current token with one that a node has rejected.
+
+        Unless the token has changed already, wait for a new call while `has_time` returns true. A
+        call that is already running may have read the token before it was replaced.
+        """
+        earlier_count = self._started_count
+
+        def is_outdated() -> bool:
+            return (
+                self.is_dynamic
+                and self._value == rejected
+                and self._finished_count <= earlier_count
+            )
+
         # The function may itself use the client, for example to log in.
-        if not callable(source) or thread in self._calling_threads:
-            return self._value
-        self._expires_s = time.monotonic() + TOKEN_CACHE_S
+        while is_outdated() and threading.get_ident() not in self._calling_threads:
+            self._start_call(0.0)
+            if not (is_outdated() and has_time()):
+                break
+            await sleep(TOKEN_WAIT_S)
+        return TokenState(
+            is_replaced=self.is_dynamic and self._value != rejected,
+            is_new=time.monotonic() - self._changed_s < TOKEN_ROLLOUT_S,
+        )
+
+    def _start_call(self, interval_s: float) -> None:
+        """Call the function in a thread, unless a call is running or began within `interval_s`."""
+        if running_count := self._started_count - self._finished_count:
+            interval_s = HUNG_CALL_S * 2 ** (running_count - 1)
+        if time.monotonic() - self._started_s < interval_s:
+            return
+        self._started_s, self._started_count = time.monotonic(), self._started_count + 1
+        finished = Waiter()
+        call = partial(copy_context().run, self._refresh, self._started_count, finished)
+        # During shutdown, a new thread either cannot start or never runs.
+        if not sys.is_finalizing() and not forking.is_uwsgi_master():
+            with suppress(RuntimeError):
+                start_thread_or_greenlet(call, "token function")
+                finished.wait(TOKEN_WAIT_S)
+                return
+        call()
+
+    def _refresh(self, number: int, finished: Waiter) -> None:
+        """Call the function, and store its token. If that fails, keep the previous token."""
+        source, thread = self.source, threading.get_ident()
         try:
             self._calling_threads.add(thread)
-            value = _call(source)
+            value = _call(source) if callable(source) else source
             if value is None and self._value is not None:  # A file may be in the middle of a write.
                 raise ValueError("the new token is empty")
         except Exception as error:  # noqa: BLE001 - the previous token may still be valid
@@ -93,22 +149,12 @@ class BearerToken:
                 log.warning("cannot read the token, keeping the previous one: %s", reason)
         else:
             self._has_warned = False
-            if value != self._value:
+            if value != self._value and number > self._finished_count:
                 self._value, self._changed_s = value, time.monotonic()
         finally:
             self._calling_threads.discard(thread)
-        return self._value
-
-    def compare(self, rejected: str | None) -> TokenState:
-        """Call the function now, and compare its token with one that a node has rejected."""
-        if not self.is_dynamic:
-            return TokenState(is_replaced=False, is_new=False)
-        return TokenState(self.refresh() != rejected, self.is_new)
-
-    @property
-    def is_new(self) -> bool:
-        """Whether the token changed so recently that a node may not know it yet."""
-        return time.monotonic() - self._changed_s < TOKEN_ROLLOUT_S
+            self._finished_count = max(self._finished_count, number)
+            finished.set()
 
 
 def check_token(token: object) -> str | None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
+from contextvars import ContextVar
 from itertools import count
 
 import pytest
@@ -25,6 +28,95 @@ def send(server, token, limits):
         return run_inline(group.send(WRITE, limits))
     finally:
         run_inline(group.close())
+
+
+def refresh(token):
+    """Return the token after a new call of its function."""
+    asyncio.run(token.compare(token.get(), asyncio.sleep))
+    return token.get()
+
+
+class BlockingFunction:
+    """A token function whose second call blocks until it is released."""
+
+    def __init__(self):
+        self.value, self.calls = "old", 0
+        self.is_blocked, self.released = threading.Event(), threading.Event()
+
+    def __call__(self):
+        value, self.calls = self.value, self.calls + 1
+        if self.calls == 2:
+            self.thread = threading.current_thread()
+            self.is_blocked.set()
+            self.released.wait(60)
+        return value
+
+
+@pytest.fixture
+def function(monkeypatch):
+    monkeypatch.setattr(credentials, "TOKEN_CACHE_S", 0)
+    monkeypatch.setattr(credentials, "HUNG_CALL_S", 3600)
+    function = BlockingFunction()
+    yield function
+    function.released.set()
+
+
+def test_requests_use_the_previous_token_while_one_call_hangs(function):
+    token = BearerToken(function)
+    assert token.get() == "old"
+    assert function.is_blocked.wait(30)
+    function.value = "new"
+    assert [token.get(), token.get(), function.calls] == ["old", "old", 2]
+    assert function.thread is not threading.current_thread()
+
+
+def test_quick_function_serves_the_next_request_without_a_rejection(monkeypatch):
+    monkeypatch.setattr(credentials, "TOKEN_CACHE_S", 0)
+    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
+    variable = ContextVar("token", default="old")
+    token = BearerToken(variable.get)
+    variable.set("new")
+    assert token.get() == "new"
+
+
+def test_hung_call_is_overtaken_and_its_result_is_discarded(function, monkeypatch):
+    token = BearerToken(function)
+    token.get()
+    assert function.is_blocked.wait(30)
+    function.value = "new"
+    monkeypatch.setattr(credentials, "HUNG_CALL_S", 0)
+    assert asyncio.run(token.compare("old", asyncio.sleep)).is_replaced
+    monkeypatch.setattr(credentials, "TOKEN_CACHE_S", 3600)
+    function.released.set()
+    function.thread.join()
+    assert token.get() == "new"
+
+
+def test_rejection_waits_for_a_call_that_starts_after_it(function):
+    async def release(duration_s):
+        function.released.set()
+        await asyncio.sleep(duration_s)
+
+    token = BearerToken(function)
+    token.get()
+    assert function.is_blocked.wait(30)
+    function.value = "new"
+    assert asyncio.run(token.compare("old", release)).is_replaced
+
+
+def test_timeout_ends_the_wait_for_a_hung_function(function):
+    with scripted(REJECTION % 401) as server:
+        assert send(server, function, Limits(1)).status == 401
+    assert function.thread.is_alive()
+
+
+def test_cancellation_ends_the_wait_for_a_hung_function(function):
+    def check_canceled():
+        if server.requests:
+            raise InterruptedError
+
+    with scripted(REJECTION % 401) as server, pytest.raises(InterruptedError):
+        send(server, function, Limits(3600, check_canceled=check_canceled))
 
 
 @pytest.mark.parametrize("status", [401, 403])
@@ -63,17 +155,24 @@ def test_unusable_file_keeps_the_previous_token(tmp_path, caplog, content):
     path.unlink()
     if content is not None:
         path.write_text(content, "utf-8")
-    assert [token.refresh(), token.refresh()] == ["first", "first"]
+    assert [refresh(token), refresh(token)] == ["first", "first"]
     assert len(caplog.records) == 1
     assert not content or content not in caplog.text
     path.write_text("second\r\n")
-    assert token.refresh() == "second"
+    assert refresh(token) == "second"
 
 
-def test_function_may_use_its_own_client():
-    token = BearerToken("first")
-    token.set(lambda: f"{token.refresh()}+")
-    assert token.refresh() == "first++"
+def test_function_may_use_its_own_client(monkeypatch):
+    monkeypatch.setattr(credentials, "HUNG_CALL_S", 3600)
+
+    def log_in():
+        if tokens:  # The login is rejected too, and must not wait for this call.
+            asyncio.run(tokens[0].compare(tokens[0].get(), asyncio.sleep))
+        return "second" if tokens else "first"
+
+    tokens = []
+    tokens.append(BearerToken(log_in))
+    assert refresh(tokens[0]) == "second"
 
 
 def test_coroutine_function_is_rejected():

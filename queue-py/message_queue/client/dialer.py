@@ -226,8 +226,9 @@ class Dialer:
         except (OSError, HandshakeRejected) as error:
             if _may_require_tls(endpoint.node, error) and endpoint.node.requires_tls is None:
                 await self._group.monitor.detect_tls(endpoint.node)
+            has_new_token = await self._may_accept_new_token(error, link.token)
             endpoint.attempt = None
-            self._record_failure(endpoint, error, link.token)
+            self._record_failure(endpoint, error, has_new_token=has_new_token)
             return
         now_s = self._loop.time()
         endpoint.attempt = endpoint.permanent_error = None
@@ -247,13 +248,13 @@ class Dialer:
         self._on_link(link, next((other for other in reversed(open_links) if other.is_late), None))
 
     def _record_failure(
-        self, endpoint: _Endpoint, error: OSError | HandshakeRejected, token: str | None
+        self, endpoint: _Endpoint, error: OSError | HandshakeRejected, *, has_new_token: bool
     ) -> None:
         node = endpoint.node
         is_timeout = isinstance(error, TimeoutError)
         permanent_error: QueueError | None = None
         if isinstance(error, HandshakeRejected):
-            if not self._may_accept_new_token(error.response, token):
+            if not has_new_token:
                 permanent_error = self._review_rejection(node.url, error.response)
             failure = str(error.response.fields().get("error", error))
         else:
@@ -284,12 +285,16 @@ class Dialer:
             item.backoff.reset()
         self._on_failure(permanent_error or errors[0])
 
-    def _may_accept_new_token(self, response: Response, sent_token: str | None) -> bool:
+    async def _may_accept_new_token(self, error: Exception, sent_token: str | None) -> bool:
         """Return whether a node has rejected a token that is being replaced."""
-        if response.status not in AUTH_ERRORS:
+        if not isinstance(error, HandshakeRejected) or error.response.status not in AUTH_ERRORS:
             return False
-        token, now_s = self._group.settings.token.compare(sent_token), self._loop.time()
-        return self._token_change.retry_delay_s(response.status, token, now_s) is not None
+        # This wait needs no limit, because each call that depends on the link has a timeout.
+        token = await self._group.settings.token.compare(sent_token, asyncio.sleep)
+        return (
+            self._token_change.retry_delay_s(error.response.status, token, self._loop.time())
+            is not None
+        )
 
     def _review_rejection(self, url: str, response: Response) -> QueueError | None:
         """Return the error for a rejected handshake, or None if a later attempt may succeed."""
