@@ -125,6 +125,36 @@ def test_last_with_block_closes_client() -> None:
     assert inner_client.log == ["opened", "closed"]
 
 
+def test_closing_waits_for_a_job_that_uses_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    shared, greetings = BlockingClient("Ann"), []
+
+    def job() -> None:
+        with shared:
+            greetings.append(shared.greet("you"))
+
+    async def wait_for_job(*_: object) -> None:
+        monkeypatch.undo()
+        await asyncio.wait_for(asyncio.to_thread(job), 30)
+
+    with shared:
+        monkeypatch.setattr(Client, "__aexit__", wait_for_job)
+    assert greetings == ["Ann greets you"]
+
+
+def test_block_that_begins_while_another_ends_keeps_the_client_open() -> None:
+    class Interleaved(BlockingClient):
+        def close(self, within_s: float | None = None) -> None:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(self.__enter__).result(30)
+            super().close(within_s)
+
+    with Interleaved("Ann") as shared:
+        inner_client = shared.inner()
+    assert inner_client.log == ["opened"]
+    BlockingClient.close(shared)
+    assert inner_client.log == ["opened", "closed"]
+
+
 def test_closing_iterator_closes_async_generator(client: BlockingClient) -> None:
     numbers = client.count(10)
     assert [next(numbers), next(numbers)] == [0, 1]

@@ -133,6 +133,10 @@ class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
             self._starting = None
         return node
 
+    def __exit__(self, *exc_info: Any) -> None:
+        with self._open_lock:  # Another thread's block must wait until the port is free again.
+            super().__exit__(*exc_info)
+
     @property
     def url(self) -> str:
         """The URL of this node's HTTP API."""

@@ -32,6 +32,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar, copy_context
 from types import AsyncGeneratorType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
@@ -52,6 +53,9 @@ C_co = TypeVar("C_co", covariant=True)
 M = TypeVar("M", bound=AbstractAsyncContextManager[Any])
 
 _clients: weakref.WeakSet[Blocking[Any]] = weakref.WeakSet()
+# Whether `close` was called by the end of a `with` block. Subclasses override that method, so this
+# cannot be an argument.
+_is_block_ending = ContextVar("is_block_ending", default=False)
 
 
 # --- The background event loop ---
@@ -187,6 +191,8 @@ class Blocking(Wrapped[M]):
             TimeoutError: The client did not close in time.
         """
         with self._open_lock:
+            if self._with_depth and _is_block_ending.get():
+                return  # Another thread has just entered a block, and its end closes the client.
             client, self._client = self._client, None
         if client is not None:
             submit(_exit(client)).result(within_s)
@@ -207,8 +213,11 @@ class Blocking(Wrapped[M]):
             # The depth can already be 0 in a forked child, which exits the blocks that its parent
             # entered.
             self._with_depth = max(0, self._with_depth - 1)
-            if not self._with_depth:
-                self.close()
+        # Closing may wait for a job that uses this client, so it must not hold the lock.
+        if not self._with_depth:
+            context = copy_context()
+            context.run(_is_block_ending.set, True)
+            context.run(self.close)
 
 
 async def _enter(manager: AbstractAsyncContextManager[T]) -> T:
