@@ -16,10 +16,13 @@ import { pathToFileURL } from "node:url";
 
 const LEASE_MS = 10_000;
 const RENEWAL_INTERVAL_MS = 2_000;
-const RESPONSE_TIMEOUT_MS = 2_000;
 const RETRY_PAUSE_MS = 100;
-// Only a timeout reveals a frozen node, so each wait is short. The caller then queues again.
-const MAX_WAIT_MS = 3_000;
+// A node that does not respond may be frozen, or slow, or waiting for the lock. The request is
+// therefore sent to the next node too, while the earlier copies stay open. All copies share one
+// position in the lock's queue, which is kept for as long as one of them is open.
+const RESEND_INTERVAL_MS = 2_000;
+const MAX_OPEN_COPIES = 4;
+const MAX_WAIT_MS = 3_600_000; // A longer wait consists of several requests.
 
 // The `status` field of each route's 200 response.
 const CONFIRMATIONS = {
@@ -33,6 +36,7 @@ const urls = (process.env.LOCK_MANAGER_URL ?? "http://127.0.0.1:8000").split(","
 if (!urls.every((url) => /^\s*https?:\/\//i.test(url) && URL.canParse(url))) {
   throw new Error(`each URL in LOCK_MANAGER_URL must look like http://HOST:PORT, got ${urls}`);
 }
+let preferredIndex = 0; // The node that responded last.
 const token = process.env.LOCK_MANAGER_TOKEN;
 // With X-Forward, any node serves the request. `fetch` would drop the token in a redirect.
 const headers = { "X-Forward": "true", ...(token && { Authorization: `Bearer ${token}` }) };
@@ -45,28 +49,47 @@ function parseObject(text) {
   }
 }
 
+/** Send one copy of a request. A network error counts as a 503. */
+function send(url, path, body) {
+  const controller = new AbortController();
+  const copy = { url, abort: () => controller.abort() };
+  copy.result = fetch(url + path, { method: "POST", headers, body, signal: controller.signal })
+    .then(async (response) => ({ copy, status: response.status, text: await response.text() }))
+    .catch((error) => ({ copy, status: 503, text: error.message }));
+  return copy;
+}
+
 /** Send a request to one node after another, until it is decided or `signal` is aborted. */
 async function post(path, fields, signal) {
   const body = JSON.stringify(fields);
   const wrongUrls = new Set();
-  while (true) {
-    const url = urls[0];
-    const timeout = AbortSignal.timeout(RESPONSE_TIMEOUT_MS + (fields.wait_ms ?? 0));
-    const { status, text } = await fetch(url + path, { method: "POST", headers, body, signal: timeout })
-      .then(async (response) => ({ status: response.status, text: await response.text() }))
-      .catch((error) => ({ status: 503, text: error.message }));
-    // Another program may have taken over a dead node's address, so the HTTP status is not enough.
-    const reply = parseObject(text);
-    if (status === 200 ? reply.status === CONFIRMATIONS[path] : status === 409 && reply.error) {
-      return reply;
+  const copies = []; // The open copies, oldest first.
+  try {
+    for (let index = preferredIndex; ; index++) {
+      copies.push(send(urls[index % urls.length], path, body));
+      if (copies.length > MAX_OPEN_COPIES) copies.shift().abort();
+      const timeout = sleep(RESEND_INTERVAL_MS, {}, { ref: false });
+      const { copy, status, text } = await Promise.race([...copies.map((c) => c.result), timeout]);
+      if (!copy) {
+        if (signal.aborted) throw new Error(`no node responded to ${path}`);
+        continue;
+      }
+      copies.splice(copies.indexOf(copy), 1);
+      // Another program may have taken over a dead node's address, so the status is not enough.
+      const reply = parseObject(text);
+      if (status === 200 ? reply.status === CONFIRMATIONS[path] : status === 409 && reply.error) {
+        preferredIndex = urls.indexOf(copy.url);
+        return reply;
+      }
+      const isRejection = status >= 400 && status < 500 && ![404, 405, 409].includes(status);
+      if (status < 500) wrongUrls.add(copy.url);
+      if (isRejection || signal.aborted || urls.every((url) => wrongUrls.has(url))) {
+        throw new Error(`${copy.url}${path} failed with HTTP ${status}: ${text}`);
+      }
+      await sleep(RETRY_PAUSE_MS);
     }
-    const isRejection = status >= 400 && status < 500 && ![404, 405, 409].includes(status);
-    if (status < 500) wrongUrls.add(url);
-    if (isRejection || signal.aborted || urls.every((each) => wrongUrls.has(each))) {
-      throw new Error(`${url}${path} failed with HTTP ${status}: ${text}`);
-    }
-    if (url === urls[0]) urls.push(urls.shift()); // Another caller may have moved on already.
-    await sleep(RETRY_PAUSE_MS);
+  } finally {
+    for (const copy of copies) copy.abort();
   }
 }
 
@@ -104,7 +127,9 @@ async function runWithLease(lock_name, client_id, fencingToken, work) {
 
   async function keepRenewing() {
     while (true) {
-      await sleep(RENEWAL_INTERVAL_MS, null, { signal });
+      // The pause counts from the last request, because a slow response has used up part of it.
+      const pauseMs = expiry - LEASE_MS + RENEWAL_INTERVAL_MS - performance.now();
+      await sleep(Math.max(0, pauseMs), null, { signal });
       await renew();
     }
   }

@@ -1,5 +1,6 @@
 """Run the lock recipe for other languages with Node.js."""
 
+import asyncio
 import os
 import shutil
 import signal
@@ -7,6 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from lock_manager import LockClient
 from scripts.tests.releases import main_file_of, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.strangers import ANSWERS, OK, run_stranger
@@ -52,6 +54,7 @@ const work = () => fetch(url, { method: "POST", body });
 await withLock("x", work).catch((error) => console.log(error.message));
 """
 BRIEF_HOLD = 'console.log(await withLock("x", () => "done"));'
+LONG_WAIT = 'await withLock("x", (held) => console.log(held.fencingToken), { waitMs: 90_000 });'
 HOLD_UNTIL_SIGNALED = """
 await withLock("x", () => new Promise((resolve) => {
   process.once("SIGUSR2", resolve);
@@ -140,3 +143,24 @@ async def test_renewals_and_the_release_go_on_to_a_node(cluster):
             os.kill(program.pid, signal.SIGUSR2)
             assert await program.wait() == 0, program.output()
     assert (await send(cluster, 0, "/locks"))["locks"] == []
+
+
+async def test_waiter_keeps_its_position_ahead_of_a_later_caller(cluster):
+    async def has_waiter():
+        return (await send(cluster, 0, "/status"))["waiters"]
+
+    holder = {"lock_name": "x", "client_id": "first"}
+    await send(cluster, 0, "/acquire", holder)
+    with (
+        run_stranger(OK) as stranger,
+        run_node(cluster, LONG_WAIT, urls=[stranger.url, *cluster.urls]) as program,
+    ):
+        await until(has_waiter)
+        async with LockClient(cluster.urls) as client:
+            later = asyncio.create_task(client.lock("x", wait=90).acquire())
+            # After two visits to all nodes, the recipe has closed its oldest copies.
+            await until(lambda: len(stranger.paths) >= 3, "the third round", timeout_s=40)
+            await send(cluster, 0, "/release", holder)
+            assert await program.wait() == 0, program.output()
+            assert program.output() == "2\n"
+            assert await later
