@@ -18,14 +18,14 @@ import msgspec
 from testkit.labs import live_cluster
 from testkit.labs.catalog import LABS, Lab
 from testkit.labs.checks import Check, Stage
-from testkit.labs.limits import CheckTimeout, limit_check
+from testkit.labs.limits import CheckOutOfMemory, CheckTimeout, limit_check
 from testkit.sim.loading import ROOT, load
 from testkit.visualize import Recording, page, trace_code
 
 FAILURE_PAGE: Final = "failure.html"
 CHECK_OPTIONS: Final = {
     "--no_browser": "do not open the failure",
-    "--debug": "show all prints, and set no time limit",
+    "--debug": "show all prints, and set no time or memory limit",
 }
 
 
@@ -60,7 +60,8 @@ class _Grader:
     def run(self) -> None:
         """Run all stages, and print the result of each."""
         stages: list[Stage] = []
-        imports = Check("Python can import your files.", lambda _: stages.extend(self._load()))
+        rule = f"Python {sys.version_info.major}.{sys.version_info.minor} can import your files."
+        imports = Check(rule, lambda _: stages.extend(self._load()))
         if failure := self._attempt(imports).failure:
             self.grade.failure = failure
             return
@@ -141,7 +142,9 @@ class _Grader:
             # A wrong return value raises the error in the caller.
             own_frames = own_frames or ([] if isinstance(error, SyntaxError) else frames)
         has_crashed = own_frames and not isinstance(error, AssertionError)
-        if isinstance(error, CheckTimeout):
+        if isinstance(error, CheckOutOfMemory):
+            heading = "Memory limit reached while checking"
+        elif isinstance(error, CheckTimeout):
             heading = "Time limit reached while checking"
         else:
             heading = "Stopped while checking" if has_crashed else "Broken rule"

@@ -122,6 +122,7 @@ def build_files(lab: Lab) -> dict[str, bytes]:
         "Run a cluster on your code until Ctrl-C is pressed. See `--help`.",
         f'lab_environment.run(ROOT / "{lab.import_root}/main.py", "dev", *sys.argv[1:])',
     )
+    files[".gitignore"] = b".venv/\n.run/\n__pycache__/\n/data/\n/failure.html\n"
     files["requirements.txt"] = files[f"{lab.directory}/requirements.txt"]
     return files
 

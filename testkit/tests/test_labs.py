@@ -281,7 +281,13 @@ def test_slow_cluster_is_reported_as_a_time_limit(monkeypatch):
     [
         ("print('é ✓')\nreturn key[9]", r"IndexError.*policy\.py, line \d+, in matches.*é ✓"),
         ("raise SystemExit(0)", "SystemExit"),
-        ("return (", r"SyntaxError.*policy\.py, line \d+"),
+        ("return (", r"Python 3\.\d+ can import.*SyntaxError.*policy\.py, line \d+"),
+        (
+            # The bound keeps this test harmless if the limit fails.
+            "paths = []\nwhile len(paths) < 1000:\n    print(1)\n    paths.append(b'x' * 10**6)\n"
+            "while True:\n    pass",
+            r"^Memory limit.*endless loop.*in matches.*Your last output:(\n1){20}$",
+        ),
         (
             "while True:\n    print(key)",
             "^Time limit.*endless loop.*TEST_TIMEOUT_SCALE=3.*in matches",
