@@ -240,7 +240,11 @@ def obtain_python() -> str:
     try:
         return _obtain_with_uv(obtain_uv())
     except (InstallationError, OSError) as error:
-        raise SystemExit(f"error: could not get Python: {error}.\n{format_remedy()}") from error
+        raise SystemExit(
+            f"error: could not get Python: {error}.\n"
+            "If the download is blocked, install Python from https://www.python.org/downloads/.\n"
+            f"{format_remedy()}"
+        ) from error
 
 
 if __name__ == "__main__":
