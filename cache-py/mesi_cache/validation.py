@@ -94,13 +94,15 @@ def encode(value: Any) -> bytes:
     return encoded
 
 
-def ttl_to_ms(ttl: Duration | None) -> int:
-    """Convert a time to live to milliseconds. None becomes 0, which means no expiry."""
+def ttl_to_ms(ttl: Duration | None, name: str = "ttl") -> int:
+    """Convert the argument `name` to milliseconds. None becomes 0, which means no expiry."""
     if ttl is None:
         return 0
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not hasattr(seconds, "__float__"):
-        raise TypeError(f"ttl: expected seconds or a timedelta, got {ttl!r}")
+        raise TypeError(f"{name}: expected seconds or a timedelta, got {ttl!r}")
     if not 0 < seconds <= MAX_TTL_S:
-        raise ValueError(f"ttl: expected more than 0 and at most {MAX_TTL_S} seconds, got {ttl!r}")
+        raise ValueError(
+            f"{name}: expected more than 0 and at most {MAX_TTL_S} seconds, got {ttl!r}"
+        )
     return max(1, round(seconds * 1000))

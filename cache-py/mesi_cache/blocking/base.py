@@ -68,7 +68,8 @@ class BlockingCache(ABC):
 
         Args:
             function: The function, if the decorator is used without arguments.
-            **options: `ttl`, `prefix`, `key` and `type`, as for `mesi_cache.CacheNode.memoize`.
+            **options: `ttl`, `prefix`, `key`, `type` and `rerun_after`, as for
+                `mesi_cache.CacheNode.memoize`.
 
         Returns:
             A `Memoized` function, or a decorator that returns one.

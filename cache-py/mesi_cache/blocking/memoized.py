@@ -26,7 +26,7 @@ from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_OPTIONS = frozenset({"ttl", "prefix", "key", "type"})
+_OPTIONS = frozenset({"ttl", "prefix", "key", "type", "rerun_after"})
 
 
 class ResultSource(NamedTuple):
@@ -73,6 +73,7 @@ class Memoized(Generic[P, T]):
         if unknown := options.keys() - _OPTIONS:
             raise TypeError(f"memoize: unknown option {min(unknown)}=")
         ttl_to_ms(options.get("ttl"))  # Reject an invalid value before the first call.
+        ttl_to_ms(options.get("rerun_after"), "rerun_after")
         functools.update_wrapper(self, function)
         self._function_type = function_type
         self._function = function
@@ -191,7 +192,10 @@ class _Handoff:
         task.add_done_callback(consume_exception)
         events: list[asyncio.Future[Any]] = [task, self._is_needed]
         await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
-        return task.result() if task.done() else None
+        if not task.done():
+            return None
+        await self._abandon()  # Another run may have ended just as this caller's run began.
+        return task.result()
 
     async def _compute(self) -> bytes:
         set_result_if_pending(self._is_needed, None)

@@ -13,7 +13,9 @@ from mesi_cache.core.step import Found
 from mesi_cache.memoize.call_keys import CallKeys
 from mesi_cache.memoize.results import ResultCodec
 from mesi_cache.serializers import Serializer
-from mesi_cache.validation import Duration, ttl_to_ms
+from mesi_cache.validation import MAX_TTL_S, Duration, ttl_to_ms
+
+RERUN_AFTER_S = 30
 
 # The keys whose results the current call stack is computing.
 _keys_in_progress: ContextVar[frozenset[str]] = ContextVar("keys_in_progress", default=frozenset())
@@ -34,8 +36,10 @@ class CachedFunction:
         prefix: str | None = None,
         key: Callable[..., str] | None = None,
         type: Any = Any,
+        rerun_after: Duration | None = RERUN_AFTER_S,
     ) -> None:
         self.ttl_ms = ttl_to_ms(ttl)
+        self.rerun_after_s = ttl_to_ms(rerun_after, "rerun_after") / 1000 or MAX_TTL_S
         self.key_of = CallKeys(function, prefix, key)
         self.generation_key = self.key_of.generation_key
         self.results = ResultCodec(function, type, serializer)
@@ -53,11 +57,6 @@ def is_in_progress(key: str) -> bool:
     Such a caller must call the function directly. It would otherwise wait for its own claim.
     """
     return key in _keys_in_progress.get()
-
-
-def is_nested_call() -> bool:
-    """Return whether the caller is running inside the computation of any key."""
-    return bool(_keys_in_progress.get())
 
 
 @contextmanager

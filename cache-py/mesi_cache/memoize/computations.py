@@ -1,16 +1,27 @@
 """The protocol that computes each memoized result once for the whole cluster.
 
 A caller that finds no result first *claims* the key: it uses compare-and-set to write a marker with
-a unique token. Only that caller runs the function, while the others wait for the marker to change.
-A second compare-and-set replaces the marker with the result.
+a unique token (see `claims.py`). Only that caller runs the function, while the others wait for the
+claim to change. A second compare-and-set replaces the claim with the result.
 
-An invalidation in between deletes the marker, so the second compare-and-set fails and the outdated
+An invalidation in between deletes the claim, so the second compare-and-set fails and the outdated
 result is not cached. This is a strict version of the leases in "Scaling Memcache at Facebook" (NSDI
-2013). Callers that were already waiting still receive that result. Later callers find no marker and
-start a new computation.
+2013). Callers that were already waiting may still receive that result. Later callers find no claim
+and start a new computation.
 
-A marker expires after `CLAIM_TTL_S` and is renewed while the function runs, so a crashed node
+A claim expires after `CLAIM_TTL_S` and is renewed while the function runs, so a crashed process
 delays the waiting callers by at most that time.
+
+A run may hang, and that cannot be distinguished from a slow run. Once the latest run has taken
+`rerun_after`, doubled for each earlier rerun, a waiting caller therefore starts a *rerun*. It first
+counts the rerun in the claim with compare-and-set, so only one caller in the cluster succeeds. The
+token stays the same, so every run renews the claim, and the first result replaces it. A caller
+starts at most one run. Reruns also resolve a cycle of computations that wait for each other.
+
+An exception is not cached, and is raised to the callers of the same client that were waiting for
+the run. The claim counts the failure, and so it does for a result that is too large. Every other
+client that was waiting then runs the function once, without waiting for its turn. A caller does the
+same at the third claim that it meets, because some runs cannot report that they have no result.
 
 Each function has a *generation*, a random number that is stored under a key of its own. Markers and
 results record the generation that was current before the function was called, and count as absent
@@ -18,47 +29,51 @@ in any other generation. `invalidate_all` therefore only has to delete that one 
 has a time to live, the generation expires some time after its last result. A program that creates
 functions dynamically would otherwise leave a key behind for each of them.
 
-An exception is not cached, and is raised to all callers in this process that were waiting for the
-computation. While the node that stores a key is unavailable (see `circuit_breaker.py`), every
-caller runs the function and nothing is cached.
-
-Callers share no computation during such an outage, because they cannot determine whether it began
-before an invalidation.
+While the node that stores a key is unavailable (see `circuit_breaker.py`), every caller runs the
+function and nothing is cached. Callers share no computation during such an outage, because they
+cannot determine whether it began before an invalidation.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 import time
+import weakref
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import lru_cache
 from itertools import count
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES
 from mesi_cache.errors import CacheUnavailable, ValueTooLarge
 from mesi_cache.log_labels import label_key
-from mesi_cache.memoize.cached_function import CachedFunction, is_nested_call
+from mesi_cache.memoize.cached_function import CachedFunction
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.memoize.claims import Claim, ClaimWriter, now_s, parse_claim
 from mesi_cache.validation import MAX_TTL_S
+from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending, start_restarting
 
 log = logging.getLogger(__name__)
 
-CLAIM_TTL_S = 5.0
 GENERATION_MARGIN_MS = 3_600_000  # A generation outlives its results by one or two of these.
 MAX_RESULT_BYTES = MAX_VALUE_BYTES
-# Two computations that need each other's results would wait forever, and a cycle across processes
-# cannot be detected. A call from inside a computation therefore runs its function after this time.
-NESTED_WAIT_S = 20.0  # Shorter than gunicorn's worker timeout.
+MAX_AWAITED_CLAIMS = 2  # A caller runs the function itself once this many have left no result.
+MAX_TIMED_CLAIMS = 1_000
+CANCEL_TIMEOUT_S = 1.0  # How long closing a client waits for the runs that it has canceled.
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
 T = TypeVar("T")
+_Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
 Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
 
@@ -74,34 +89,37 @@ class ComputationAbandonedError(Exception):
     """The caller that was to run the function has been interrupted. Another caller takes over."""
 
 
-class _Header(msgspec.Struct):
-    """The fields of a stored value that the protocol reads.
+class _Call(NamedTuple):
+    """A call that has no cached result. `Computations.result` describes the fields."""
 
-    `pending` is the token of a claim, "" for a released claim, or None for a result.
+    function: CachedFunction
+    key: str
+    compute: Compute
+    unusable: bytes | None
+
+
+class _Computation:
+    """The state that one client's callers share while they wait for the same claim.
+
+    Attributes:
+        starts_s: By the number of reruns, when that run started at the latest, on the loop's clock.
+        overdue_s: When the latest run that this client has started for these callers becomes
+            overdue. They start no other run until then. Minus infinity if there is no such run.
+        finished_run: Resolves to the first of those runs that ends.
     """
 
-    generation: str = ""
-    pending: str | None = None
-
-
-class _Call(NamedTuple):
-    """A call that has no cached result."""
-
-    key: str
-    generation: str
-    ttl_ms: int
-    compute: Compute
-
-
-_encode = msgspec.json.Encoder().encode
-_decode_header = msgspec.json.Decoder(_Header).decode
+    def __init__(self) -> None:
+        self.starts_s: dict[int, float] = {}
+        self.overdue_s = -math.inf
+        self.finished_run: asyncio.Future[_Run] = asyncio.get_running_loop().create_future()
 
 
 class Computations:
     """The computations in progress for one cache on one event loop.
 
-    A function is called only after its token has been stored under the key. Any caller that reads
-    that token may therefore use the computation's result.
+    A caller may use the result of a run in two cases. Either the run began after the call, or the
+    caller has read the token under which the run began. No invalidation can then have come between
+    the start of the run and the start of the call.
     """
 
     def __init__(
@@ -111,8 +129,14 @@ class Computations:
         self.breaker = CircuitBreaker(cache, backlog_moved_s)
         self._token_prefix = secrets.token_hex(8)
         self._token_numbers = count()
-        self._running: dict[str, asyncio.Task[bytes]] = {}  # By token.
-        self._claims: dict[str, asyncio.Task[asyncio.Task[bytes] | None]] = {}  # By cache key.
+        # An entry lasts as long as a caller or a run refers to it.
+        self._by_token = weakref.WeakValueDictionary[str, _Computation]()
+        # A claim of 0.7.0 has no age, and each of its waiting callers may time out early.
+        self._first_seen_s = lru_cache(MAX_TIMED_CLAIMS)(lambda _token, _reruns: now_s())
+        self._runs: set[_Run] = set()
+        self._caller_count = 0
+        # By cache key: the write of a claim that is in flight, and the state of its later callers.
+        self._acquisitions: dict[str, tuple[asyncio.Task[_Run | None], _Computation]] = {}
         self._unsent_reads: dict[str, asyncio.Task[Any]] = {}  # By cache key.
 
     async def result(
@@ -122,66 +146,128 @@ class Computations:
 
         `unusable` is a stored result that the caller could not decode. It is replaced.
         """
-        while True:
-            try:
-                source = await self._find_or_start(function, key, compute, unusable)
-            except CacheUnavailable:
-                break
-            if source is None:
-                log.warning(
-                    "%s: calling the function directly after %.0f s, because memoized calls may be "
-                    "waiting for each other",
-                    label_key(key),
-                    NESTED_WAIT_S,
-                )
-                break
-            if isinstance(source, bytes):
-                return source
-            try:
-                # Canceling one caller must not cancel the computation for the others.
-                return await asyncio.shield(source)
-            except ComputationAbandonedError:
-                continue
+        self._caller_count += 1
+        try:
+            while True:
+                try:
+                    source = await self._wait_or_run(_Call(function, key, compute, unusable))
+                except CacheUnavailable:
+                    break
+                with suppress(ComputationAbandonedError):
+                    return source if isinstance(source, bytes) else source.result()
+        finally:
+            self._caller_count -= 1
         return await compute()
 
-    async def _find_or_start(
-        self, function: CachedFunction, key: str, compute: Compute, unusable: bytes | None
-    ) -> bytes | asyncio.Task[bytes] | None:
-        """Return the cached result, or a computation in this process that will produce it.
+    async def close(self) -> None:
+        """Stop probing. If no caller is left, cancel the runs, which would reconnect the client."""
+        if self._runs and not self._caller_count:
+            for run in self._runs:
+                run.cancel()
+            await asyncio.wait(self._runs, timeout=CANCEL_TIMEOUT_S)
+        await self.breaker.reset()
 
-        Return None if a nested call has waited too long for another caller's computation.
-        """
-        loop, is_nested = asyncio.get_running_loop(), is_nested_call()
-        deadline_s = loop.time() + NESTED_WAIT_S
-        while True:
-            key_read = self._share_read(key, lambda: self.breaker.read(key))
-            generation = await asyncio.shield(
-                self._share_read(function.generation_key, lambda: self._read_generation(function))
-            )
-            found = await asyncio.shield(key_read)
-            token = _claim_token(found, generation)
-            if token is None and found is not None and found.value != unusable:
+    async def _wait_or_run(self, call: _Call) -> bytes | _Run:
+        """Return the cached result, or a run of this client that has ended."""
+        awaited: list[_Computation] = []  # The computations whose runs this caller may use.
+        tokens: set[str] = set()  # The claims that it has met.
+        known_failures = math.inf  # A higher count in a claim makes it run the function.
+        while (run := _finished_run(awaited)) is None:
+            claim, found = await self._read(call)
+            if found and claim.pending is None:
                 return found.value
-            if token in self._running:
-                running = self._running[token]
-                if is_nested:
-                    await asyncio.wait((running,), timeout=deadline_s - loop.time())
-                return running if running.done() or not is_nested else None
-            if key in self._claims:
-                # Another task in this process is claiming the key. Its result may be invalidated
-                # before this task resumes, so read the key again.
-                await asyncio.wait((self._claims[key],))
-            elif token and not token.startswith(self._token_prefix):
-                # Wait only for a claim of another process. A token of this process that has no
-                # running computation was orphaned by an outage, so it is replaced below.
-                if is_nested and loop.time() >= deadline_s:
-                    return None
-                await self._cache.changed(key, RECHECK_INTERVAL_S)
+            known_failures = min(known_failures, claim.failures)
+            if call.key in self._acquisitions:
+                acquisition, computation = self._acquisitions[call.key]
+                awaited.append(computation)
+                await asyncio.shield(acquisition)
+                continue
+            if claim.pending and (computation := self._computation_of(claim)) not in awaited:
+                awaited.append(computation)
+                tokens.add(claim.pending)
+            remaining_s = max((each.overdue_s for each in awaited), default=-math.inf) - now_s()
+            if remaining_s > 0 or _finished_run(awaited):
+                known_failures = claim.failures  # This client is already running the function.
+                await asyncio.wait(
+                    [each.finished_run for each in awaited],
+                    timeout=RECHECK_INTERVAL_S if claim.reruns else remaining_s,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                continue
+            must_run = claim.failures > known_failures or len(tokens) > MAX_AWAITED_CLAIMS
+            version = found.version if found else 0
+            if run := await self._run_or_pause(call, claim, version, awaited, must_run=must_run):
+                return await self._wait_for_own_run(call, claim, run)
+        return run
+
+    async def _run_or_pause(
+        self,
+        call: _Call,
+        claim: Claim,
+        version: int,
+        awaited: list[_Computation],
+        *,
+        must_run: bool,
+    ) -> _Run | None:
+        """Start a run if one is needed. Otherwise return None when the key should be read again."""
+        if claim.pending and not self._is_orphaned(claim):
+            started_s = self._computation_of(claim).starts_s[claim.reruns]
+            if now_s() >= started_s + _rerun_delay_s(call, claim):
+                claim = replace(claim, age_s=0.0, reruns=claim.reruns + 1)
+            elif must_run:
+                writer = ClaimWriter(self.breaker, call.key, claim, version)
+                return self._start_run(call, writer, awaited, is_first_run=False)
             else:
-                call = _Call(key, generation, function.ttl_ms, compute)
-                claim = self._start_claim(call, found.version if found else 0)
-                if (computation := await asyncio.shield(claim)) is not None:
-                    return computation
+                await self._cache.changed(call.key, RECHECK_INTERVAL_S)
+                return None
+        else:
+            token = f"{self._token_prefix}-{next(self._token_numbers)}"
+            claim = Claim(claim.generation, token, failures=claim.failures)
+        # Callers that arrive meanwhile have not read the token, so they may use only the new run.
+        arrivals = _Computation()
+        task = asyncio.Task(self._acquire(call, claim, version, [*awaited, arrivals]))
+        task.add_done_callback(consume_exception)
+        self._acquisitions[call.key] = task, arrivals
+        return await asyncio.shield(task)
+
+    def _is_orphaned(self, claim: Claim) -> bool:
+        """Return whether this client has written the claim, but an outage has left it no run."""
+        has_run = claim.reruns or self._computation_of(claim).overdue_s > -math.inf
+        return not has_run and (claim.pending or "").startswith(self._token_prefix)
+
+    async def _wait_for_own_run(self, call: _Call, claim: Claim, run: _Run) -> bytes | _Run:
+        """Return `run` once it has ended, or the result that another run has stored before that."""
+        # No other run is expected before the first one is overdue.
+        timeout_s = RECHECK_INTERVAL_S if claim.pending else call.function.rerun_after_s
+        while not (await asyncio.wait((run,), timeout=timeout_s))[0]:
+            timeout_s = RECHECK_INTERVAL_S
+            with suppress(CacheUnavailable):
+                claim, found = await self._read(call)
+                if found and claim.pending is None:
+                    return found.value
+        return run
+
+    def _computation_of(self, claim: Claim) -> _Computation:
+        """Return the computation for a claim that has just been read or written."""
+        token = claim.pending or ""
+        computation = self._by_token.get(token)
+        if computation is None or computation.finished_run.done():
+            computation = self._by_token[token] = _Computation()
+        known_s = computation.starts_s.get(claim.reruns) or self._first_seen_s(token, claim.reruns)
+        computation.starts_s[claim.reruns] = min(known_s, now_s() - claim.age_s)
+        return computation
+
+    async def _read(self, call: _Call) -> tuple[Claim, Found | None]:
+        """Read the call's key. It counts as free unless it has a claim or a usable result."""
+        key_read = self._share_read(call.key, lambda: self.breaker.read(call.key))
+        generation = await asyncio.shield(
+            self._share_read(
+                call.function.generation_key, lambda: self._read_generation(call.function)
+            )
+        )
+        found = await asyncio.shield(key_read)
+        value = found.value if found and found.value != call.unusable else b""
+        return parse_claim(value, generation), found
 
     def _share_read(self, key: str, read: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         """Let the callers of one iteration of the event loop share a read of `key`.
@@ -217,73 +303,82 @@ class Computations:
             if (await self.breaker.change(key, operation)).status == "done":
                 return operation.value.decode()
 
-    def _start_claim(self, call: _Call, version: int) -> asyncio.Task[asyncio.Task[bytes] | None]:
-        claim = asyncio.ensure_future(self._claim(call, version))
-        self._claims[call.key] = claim
-        claim.add_done_callback(lambda _: self._claims.pop(call.key, None))
-        claim.add_done_callback(consume_exception)
-        return claim
-
-    async def _claim(self, call: _Call, version: int) -> asyncio.Task[bytes] | None:
-        """Claim the key and start the computation. Return None if another caller was first.
+    async def _acquire(
+        self, call: _Call, claim: Claim, version: int, served: list[_Computation]
+    ) -> _Run | None:
+        """Store `claim` and start a run. Return None if another caller has changed the key first.
 
         The function is called only after the claim has been stored, so the data that it reads is at
         least as new as the last invalidation.
         """
-        token = f"{self._token_prefix}-{next(self._token_numbers)}"
-        marker = _encode(_Header(call.generation, token))
-        version = await self._replace(call.key, version, marker, CLAIM_TTL_S)
-        if not version:
-            return None
-        computation = asyncio.ensure_future(self._compute(call, marker, version))
-        self._running[token] = computation
-        computation.add_done_callback(lambda _: self._running.pop(token, None))
-        computation.add_done_callback(consume_exception)
-        return computation
-
-    async def _compute(self, call: _Call, marker: bytes, version: int) -> bytes:
-        """Run the function, renew the claim until it returns, and store its result.
-
-        `version` is the version of the claim. It becomes 0 once the claim has been lost.
-        """
-        key = call.key
-        task = asyncio.ensure_future(call.compute())
+        writer = ClaimWriter(self.breaker, call.key, claim, version)
         try:
-            while not (await asyncio.wait((task,), timeout=CLAIM_TTL_S / 3))[0]:
-                version = await self._try_replace(key, version, marker, CLAIM_TTL_S)
-            result = task.result()
-        except BaseException:
-            task.cancel()
-            await self._release_claim(key, version)
-            raise
-        stored = b'{"generation":%s,%s' % (_encode(call.generation), result[1:])
-        reason = f"{len(stored)} bytes exceed the fixed limit of {MAX_RESULT_BYTES}"
-        if len(stored) <= MAX_RESULT_BYTES:
-            try:
-                await self._try_replace(key, version, stored, call.ttl_ms / 1000)
-            except ValueTooLarge as e:  # A client is also subject to the node's --max_body_bytes.
-                reason = str(e)
-            else:
-                return result
-        log.warning("%s: the result is too large to cache: %s", label_key(key), reason)
-        await self._release_claim(key, version)
-        return result
+            if not await writer.acquire():
+                return None
+        finally:
+            del self._acquisitions[call.key]
+        if claim.reruns:
+            log.warning(
+                "%s: running the function again, because its latest run has taken over %g s: if "
+                "the function is only slow, pass a larger rerun_after to memoize, or None",
+                label_key(call.key),
+                _rerun_delay_s(call, claim) / 2,
+            )
+        served.append(self._computation_of(claim))
+        return self._start_run(call, writer, served, is_first_run=not claim.reruns)
 
-    async def _release_claim(self, key: str, version: int) -> None:
-        """Let the next caller claim `key`. The marker of a released claim expires after 1 ms."""
-        await self._try_replace(key, version, _encode(_Header(pending="")), 0.001)
+    def _start_run(
+        self, call: _Call, writer: ClaimWriter, served: list[_Computation], *, is_first_run: bool
+    ) -> _Run:
+        """Start a run for the callers of `served`. It continues if they are canceled."""
 
-    async def _try_replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
-        """Like `_replace`, but return 0 if the claim is already lost or the cache is down."""
+        def finish(run: _Run) -> None:
+            self._runs.discard(run)
+            consume_exception(run)
+            for computation in served:
+                set_result_if_pending(computation.finished_run, run)
+
+        for computation in served:
+            computation.overdue_s = now_s() + _rerun_delay_s(call, writer.claim)
+        run = asyncio.create_task(_run(call, writer, is_first_run=is_first_run))
+        self._runs.add(run)
+        run.add_done_callback(finish)
+        return run
+
+
+async def _run(call: _Call, writer: ClaimWriter, *, is_first_run: bool) -> bytes:
+    """Run the function, renew the claim until it returns, and store its result."""
+    renewal = start_restarting("renew the claim of a memoized call", writer.keep_alive)
+    try:
+        result = await call.compute()
+    except BaseException as error:
+        renewal.cancel()
+        is_interrupted = isinstance(error, ComputationAbandonedError | asyncio.CancelledError)
+        await writer.give_up(is_first_run=is_first_run, has_failed=not is_interrupted)
+        raise
+    renewal.cancel()
+    stored = b'{"generation":%s,%s' % (msgspec.json.encode(writer.claim.generation), result[1:])
+    reason = f"{len(stored)} bytes exceed the fixed limit of {MAX_RESULT_BYTES}"
+    if len(stored) <= MAX_RESULT_BYTES:
         try:
-            return await self._replace(key, version, value, ttl) if version else 0
-        except CacheUnavailable:
-            return 0
+            await writer.store(stored, call.function.ttl_ms / 1000)
+        except ValueTooLarge as e:  # A client is also subject to the node's --max_body_bytes.
+            reason = str(e)
+        else:
+            return result
+    log.warning("%s: the result is too large to cache: %s", label_key(call.key), reason)
+    await writer.give_up(is_first_run=is_first_run, has_failed=True)
+    return result
 
-    async def _replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
-        """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
-        outcome = await self.breaker.change(key, Cas(version, value, round(ttl * 1000)))
-        return outcome.version if outcome.status == "done" else 0
+
+def _finished_run(computations: list[_Computation]) -> _Run | None:
+    futures = (computation.finished_run for computation in computations)
+    return next((future.result() for future in futures if future.done()), None)
+
+
+def _rerun_delay_s(call: _Call, claim: Claim) -> float:
+    """Return how long the latest run of `claim` may take before the next one starts."""
+    return call.function.rerun_after_s * 2.0**claim.reruns
 
 
 def _needs_renewal(generation: Found, ttl_ms: int) -> bool:
@@ -291,17 +386,6 @@ def _needs_renewal(generation: Found, ttl_ms: int) -> bool:
     if not generation.expires_ms:
         return False
     return not ttl_ms or generation.expires_ms < time.time() * 1000 + ttl_ms - GENERATION_MARGIN_MS
-
-
-def _claim_token(found: Found | None, generation: str) -> str | None:
-    """Return the token of a claim, None for a result, or "" if the key is free to be claimed."""
-    if found is None:
-        return ""
-    try:
-        header = _decode_header(found.value)
-    except msgspec.MsgspecError:  # The value was not written by `memoize`.
-        return ""
-    return header.pending if header.generation == generation else ""
 
 
 def consume_exception(future: asyncio.Future[Any]) -> None:

@@ -17,7 +17,12 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, o
 from msgspec import UNSET
 
 from mesi_cache.core.step import Found
-from mesi_cache.memoize.cached_function import CachedFunction, is_in_progress, mark_in_progress
+from mesi_cache.memoize.cached_function import (
+    RERUN_AFTER_S,
+    CachedFunction,
+    is_in_progress,
+    mark_in_progress,
+)
 from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.computations import Computations, WatchableCache
@@ -59,7 +64,7 @@ class Memoized(Protocol[P, T_co]):
         A result that is currently being computed will not be cached either.
 
         Returns:
-            Whether there was a result or a computation in progress.
+            Whether there was a result, or a computation that is in progress or has just failed.
         """
 
     def invalidate_all(self) -> Coroutine[Any, Any, None]:
@@ -106,9 +111,9 @@ class Shared:
         return self._by_loop[loop]
 
     async def stop_probing(self) -> None:
-        """Stop the background requests that check whether an outage has ended."""
+        """Stop the background work: the probes of an outage, and the runs that have no caller."""
         if (computations := self._by_loop.get(asyncio.get_running_loop())) is not None:
-            await computations.breaker.reset()
+            await computations.close()
 
 
 class Memoizer(ABC):
@@ -129,6 +134,7 @@ class Memoizer(ABC):
         prefix: str | None = None,
         key: Callable[..., str] | None = None,
         type: Any = Any,
+        rerun_after: Duration | None = RERUN_AFTER_S,
     ) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]: ...
     def memoize(
         self,
@@ -139,6 +145,7 @@ class Memoizer(ABC):
         prefix: str | None = None,
         key: Callable[..., str] | None = None,
         type: Any = Any,
+        rerun_after: Duration | None = RERUN_AFTER_S,
     ) -> Any:
         """Cache the results of a coroutine function, and compute each one in a single process.
 
@@ -164,9 +171,17 @@ class Memoizer(ABC):
         calls or a blocked event loop does not count as an outage, but can delay the detection of
         one until the client's `timeout`.
 
-        A call that re-enters itself with the same arguments runs the function directly. So does a
-        call from inside another memoized function after it has waited for 20 s, because two
-        computations may be waiting for each other.
+        A run continues if its caller is canceled, until the client is closed. If it has not ended
+        after `rerun_after`, one waiting caller in the whole cluster starts another run and logs a
+        warning. Each further run waits twice as long, so by default runs start after 30 s, 90 s,
+        210 s and so on. A caller starts at most one run. The first result is cached and returned to
+        all callers, except that a blocking caller cannot leave its own run.
+
+        If a run raises or its result is too large, the callers that share its client receive that
+        exception or result. Every other client with waiting callers then runs the function once.
+
+        A call that re-enters itself with the same arguments runs the function directly. Two
+        computations that need each other's results wait for `rerun_after`, or forever with None.
 
         Args:
             function: The function, if the decorator is used without arguments.
@@ -177,6 +192,8 @@ class Memoizer(ABC):
                 scripts that all run as `__main__`.
             key: A function that takes the same arguments and returns a string that identifies them.
             type: The exact type of the results. The default is based on the return annotation.
+            rerun_after: Seconds or a `timedelta` after which a waiting caller runs the function
+                again, or None to wait for the first run however long it takes.
 
         Returns:
             A `Memoized` function, or a decorator that returns one.
@@ -185,7 +202,15 @@ class Memoizer(ABC):
             TypeError: The function is not a coroutine function, or its name is ambiguous.
         """
         cache, serializer = self._memoize_target()
-        decorate = memoize(cache, ttl=ttl, prefix=prefix, key=key, type=type, serializer=serializer)
+        decorate = memoize(
+            cache,
+            ttl=ttl,
+            prefix=prefix,
+            key=key,
+            type=type,
+            serializer=serializer,
+            rerun_after=rerun_after,
+        )
         return decorate if function is None else decorate(function)
 
 
@@ -197,9 +222,11 @@ def memoize(
     key: Callable[..., str] | None,
     type: Any,
     serializer: Serializer | None = None,
+    rerun_after: Duration | None = RERUN_AFTER_S,
 ) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]:
     """Create the decorator. `Memoizer.memoize` documents the arguments."""
     ttl_to_ms(ttl)  # Reject an invalid value before any function is decorated.
+    ttl_to_ms(rerun_after, "rerun_after")
 
     def decorate(function: Callable[P, Awaitable[T]]) -> Memoized[P, T]:
         decorated: Any = function
@@ -210,7 +237,15 @@ def memoize(
             return cast("Memoized[P, T]", MemoizedMethod(method.__wrapped__, is_classmethod=True))
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"memoize: {function!r} is not a coroutine function")
-        cached = CachedFunction(function, serializer, ttl=ttl, prefix=prefix, key=key, type=type)
+        cached = CachedFunction(
+            function,
+            serializer,
+            ttl=ttl,
+            prefix=prefix,
+            key=key,
+            type=type,
+            rerun_after=rerun_after,
+        )
         key_of = cached.key_of
 
         @functools.wraps(function)

@@ -147,7 +147,7 @@ async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
 async def test_claim_is_renewed_during_long_computation(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.computations.CLAIM_TTL_S", 3.0)
+    monkeypatch.setattr("mesi_cache.memoize.claims.CLAIM_TTL_S", 3.0)
     source = Source()
     memoized = [node.memoize(prefix="long")(source.load) for node in pair]
     source.proceed.clear()

@@ -27,7 +27,7 @@ def test_calls_that_wait_for_each_other_complete(tmp_path, client_count):
             return visit
 
         functions = [memoize_visit() for _ in range(client_count)]
-        async with asyncio.timeout(21):
+        async with asyncio.timeout(31):
             assert await asyncio.gather(functions[0](0), functions[-1](1)) == [0, 1]
 
     simulate(tmp_path, script)

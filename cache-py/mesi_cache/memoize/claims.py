@@ -1,0 +1,130 @@
+"""The claim, a marker that occupies the key of a memoized call while its function runs.
+
+A claim has a unique token, which stays the same until a result replaces the claim. An invalidation
+deletes the claim, and its token never returns. A run that began after the token was stored may
+therefore replace the claim with its result for as long as it finds that token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from mesi_cache.core.records import Cas
+from mesi_cache.errors import CacheUnavailable
+from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+
+CLAIM_TTL_S = 5.0
+RELEASED_TTL_S = 1.0  # Long enough for the waiting callers to read that the run has failed.
+
+
+class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The fields of a stored value that the protocol reads.
+
+    Clients of 0.7.0 and earlier read and write only the first two fields. Times are durations,
+    because the clocks of two processes may differ.
+
+    Attributes:
+        generation: The function's generation at the time of the claim.
+        pending: The token of the claim, "" if the key is free, or None if the value is a result.
+        age_s: The time from the start of the latest rerun, or else of the first run, until this
+            value was written. It may be too low, but is never too high.
+        reruns: The number of runs that were started because the earlier ones took too long.
+        failures: The number of runs that raised or whose result was too large. A new claim takes
+            over the count of a released one, so that a waiting caller cannot miss an increase.
+    """
+
+    generation: str = ""
+    pending: str | None = None
+    age_s: float = 0.0
+    reruns: int = 0
+    failures: int = 0
+
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(Claim).decode
+
+
+def parse_claim(value: bytes, generation: str) -> Claim:
+    """Decode a stored value. The key counts as free if the value is not from `generation`."""
+    with suppress(msgspec.MsgspecError):  # The value is absent, or was not written by `memoize`.
+        if (claim := _decode(value)).generation == generation:
+            return claim
+    return Claim(generation, "")
+
+
+def now_s() -> float:
+    """Return the time on the event loop's clock."""
+    return asyncio.get_running_loop().time()
+
+
+class ClaimWriter:
+    """The writes of one run to its claim. Other runs may write to the same claim.
+
+    Attributes:
+        claim: The claim as this run last read or created it. Its token is "" once it is lost.
+    """
+
+    def __init__(self, breaker: CircuitBreaker, key: str, claim: Claim, version: int) -> None:
+        self._breaker = breaker
+        self._key = key
+        self.claim = claim
+        self._version = version
+        self._started_s = now_s() - claim.age_s  # The time from which `age_s` counts.
+
+    async def acquire(self) -> bool:
+        """Store the claim, and return whether this caller was the first to change the key."""
+        return await self._compare_and_set(_encode(self.claim), CLAIM_TTL_S)
+
+    async def keep_alive(self) -> None:
+        """Renew the claim until it is lost."""
+        while self.claim.pending:
+            await asyncio.sleep(CLAIM_TTL_S / 3)
+            await self._update(lambda: (self._encode_claim(), CLAIM_TTL_S))
+
+    async def store(self, result: bytes, ttl_s: float) -> None:
+        """Replace the claim with a result, unless the claim is lost."""
+        await self._update(lambda: (result, ttl_s))
+
+    async def give_up(self, *, is_first_run: bool, has_failed: bool) -> None:
+        """Record that the run has no result to store.
+
+        Only a run that has had no rerun releases the claim. Otherwise another run may still deliver
+        a result, and the claim expires if none is left to renew it.
+        """
+
+        def build() -> tuple[bytes, float]:
+            failures = self.claim.failures + has_failed
+            if is_first_run and not self.claim.reruns:
+                return _encode(Claim(self.claim.generation, "", failures=failures)), RELEASED_TTL_S
+            return self._encode_claim(failures=failures), CLAIM_TTL_S
+
+        await self._update(build)
+
+    def _encode_claim(self, **changes: int) -> bytes:
+        return _encode(replace(self.claim, age_s=now_s() - self._started_s, **changes))
+
+    async def _update(self, build: Callable[[], tuple[bytes, float]]) -> None:
+        """Write the value and TTL that `build` returns, unless the claim is lost or unavailable."""
+        with suppress(CacheUnavailable):
+            while self.claim.pending and not await self._compare_and_set(*build()):
+                found = await self._breaker.read(self._key)
+                claim = parse_claim(found.value if found else b"", self.claim.generation)
+                if found and claim.pending == self.claim.pending:
+                    known_s = self._started_s if claim.reruns == self.claim.reruns else math.inf
+                    self._started_s = min(known_s, now_s() - claim.age_s)
+                    self.claim, self._version = claim, found.version
+                else:
+                    self.claim = replace(self.claim, pending="")
+
+    async def _compare_and_set(self, value: bytes, ttl_s: float) -> bool:
+        operation = Cas(self._version, value, round(ttl_s * 1000))
+        outcome = await self._breaker.change(self._key, operation)
+        if outcome.status == "done":
+            self._version = outcome.version
+        return outcome.status == "done"

@@ -1,0 +1,264 @@
+"""Memoized functions that hang, are slow or fail, with several clients in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from cache_support.simulated_servers import Servers, simulate
+from mesi_cache import CacheClient, blocking
+from mesi_cache.memoize.claims import CLAIM_TTL_S, ClaimWriter
+
+pytestmark = [pytest.mark.sim, pytest.mark.full]
+
+HANG = 100_000
+LATENCY_S = 0.5  # Several polls and round trips.
+
+
+class Source:
+    """A function whose runs take the given times, and return or raise `outcome(run number)`."""
+
+    def __init__(self, *durations_s: float, outcome: Callable[[int], Any] = int) -> None:
+        self.starts_s: list[float] = []
+        self._durations_s = durations_s
+        self._outcome = outcome
+        self._origin_s = asyncio.get_running_loop().time()
+
+    def now_s(self) -> float:
+        return asyncio.get_running_loop().time() - self._origin_s
+
+    async def load(self) -> Any:
+        self.starts_s.append(self.now_s())
+        number = len(self.starts_s)
+        await asyncio.sleep(self._durations_s[min(number, len(self._durations_s)) - 1])
+        if isinstance(outcome := self._outcome(number), Exception):
+            raise outcome
+        return outcome
+
+    def clients(self, cluster: Servers, count: int, **options: Any) -> list[Any]:
+        return [cluster.client().memoize(prefix="f", **options)(self.load) for _ in range(count)]
+
+
+def about(expected: Any) -> Any:
+    return pytest.approx(expected, abs=LATENCY_S)
+
+
+def call_all(functions: list[Any]) -> asyncio.Future[list[Any]]:
+    return asyncio.gather(*(function() for function in functions), return_exceptions=True)
+
+
+async def call_briefly(function: Any) -> Any:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            return await function()
+    return None
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run_script(script):
+        async def main(cluster):
+            await cluster.start(1)
+            await script(cluster)
+
+        simulate(tmp_path, main)
+
+    return run_script
+
+
+@pytest.mark.parametrize("client_count", [1, 3])
+def test_slow_function_is_cached_after_three_reruns(run, caplog, client_count):
+    async def script(cluster):
+        source = Source(300)
+        functions = source.clients(cluster, client_count)
+        assert await call_all(functions * (6 // client_count)) == [1] * 6
+        assert source.now_s() == about(300)
+        await asyncio.sleep(300)
+        assert await functions[-1]() == 1  # The later results have not replaced the first.
+        assert source.starts_s == about([0, 30, 90, 210])
+
+    run(script)
+    assert sum("rerun_after" in message for message in caplog.messages) == 3
+
+
+@pytest.mark.parametrize("client_count", [1, 3])
+@pytest.mark.parametrize("option", [2, timedelta(seconds=2)])
+def test_first_result_serves_the_callers_of_hung_runs(run, client_count, option):
+    async def script(cluster):
+        source = Source(HANG, HANG, 1)
+        functions = source.clients(cluster, client_count, rerun_after=option)
+        assert await call_all(functions * 4) == [3] * 4 * client_count
+        assert [*source.starts_s, source.now_s()] == about([0, 2, 6, 7])
+
+    run(script)
+
+
+@pytest.mark.parametrize(("callers", "options"), [(1, {}), (3, {"rerun_after": None})])
+def test_no_rerun_without_a_waiting_caller_or_if_turned_off(run, callers, options):
+    async def script(cluster):
+        source = Source(100)
+        assert await call_all(source.clients(cluster, callers, **options)) == [1] * callers
+        assert len(source.starts_s) == 1
+
+    run(script)
+
+
+@pytest.mark.parametrize("client_count", [1, 3])
+def test_late_caller_reruns_immediately(run, client_count):
+    async def script(cluster):
+        source = Source(HANG, HANG, 0)
+        functions = source.clients(cluster, client_count)
+        await call_briefly(functions[0])
+        await asyncio.sleep(99)
+        await call_briefly(functions[1 % client_count])
+        while await call_briefly(functions[-1]) != 3:
+            assert source.now_s() < 200
+        assert source.starts_s[:2] == about([0, 100])
+        assert 160 <= source.starts_s[2] <= 160 + CLAIM_TTL_S / 3 + LATENCY_S
+
+    run(script)
+
+
+@pytest.mark.parametrize("method", ["invalidate", "invalidate_all"])
+@pytest.mark.parametrize("client_count", [1, 3])
+def test_invalidation_wins_over_all_runs(run, method, client_count):
+    async def script(cluster):
+        source = Source(50, 25, 40)
+        functions = source.clients(cluster, client_count)
+        earlier_calls = call_all([functions[0], functions[1 % client_count]])
+        await asyncio.sleep(40)
+        await getattr(functions[-1], method)()
+        assert await functions[-1]() == 3
+        assert await earlier_calls in ([1, 2], [2, 1])
+        assert await call_all(functions) == [3] * client_count
+
+    run(script)
+
+
+def test_caller_that_arrives_while_a_rerun_starts_gets_no_invalidated_result(run, monkeypatch):
+    acquire = ClaimWriter.acquire
+
+    async def acquire_with_late_response(writer):
+        is_acquired = await acquire(writer)
+        await asyncio.sleep(3 * writer.claim.reruns)
+        return is_acquired
+
+    async def script(cluster):
+        source = Source(35, 10)
+        (function,) = source.clients(cluster, 1)
+        earlier_calls = call_all([function] * 2)
+        await asyncio.sleep(31)
+        await function.invalidate()
+        assert await function() == 2
+        await earlier_calls
+
+    monkeypatch.setattr(ClaimWriter, "acquire", acquire_with_late_response)
+    run(script)
+
+
+def test_invalidation_causes_one_new_run(run):
+    async def script(cluster):
+        source = Source(10)
+        functions = source.clients(cluster, 5)
+        calls = call_all(functions)
+        await asyncio.sleep(5)
+        await functions[0].invalidate()
+        assert sorted(await calls) == [1, 2, 2, 2, 2]
+
+    run(script)
+
+
+@pytest.mark.parametrize("duration_s", [0.2, 2])
+@pytest.mark.parametrize("outcome", [LookupError, lambda _: "x" * 1_100_000, lambda _: object()])
+def test_each_client_runs_once_after_a_run_without_a_result(run, outcome, duration_s):
+    async def script(cluster):
+        source = Source(duration_s, outcome=outcome)
+        results = await call_all(source.clients(cluster, 8) * 3)
+        assert len({type(result) for result in results}) == 1
+        assert len(source.starts_s) == 8
+        assert source.starts_s[-1] - source.starts_s[1] < 0.2
+        assert source.now_s() < 2 * duration_s + 2
+
+    run(script)
+
+
+def test_failed_rerun_leaves_the_first_run_its_claim(run):
+    async def script(cluster):
+        source = Source(60, 1, outcome=lambda number: LookupError() if number > 1 else "slow")
+        functions = source.clients(cluster, 4)
+        assert (await call_all(functions)).count("slow") == 1
+        assert await call_all(functions) == ["slow"] * 4
+        assert source.starts_s == about([0, 30, 31, 31])
+
+    run(script)
+
+
+def test_one_caller_takes_over_from_a_crashed_process(run):
+    async def script(cluster):
+        source = Source(HANG, 2)
+        first, *others = source.clients(cluster, 4)
+        process = cluster.loop.process("worker")
+        process.spawn(first())
+        await asyncio.sleep(1)
+        process.kill()
+        assert await call_all(others) == [2] * 3
+        assert source.starts_s == about([0, CLAIM_TTL_S])
+
+    run(script)
+
+
+def test_hung_claim_of_an_earlier_release_is_rerun(run):
+    async def script(cluster):
+        source, cache = Source(0), cluster.client()
+        (function,) = source.clients(cluster, 1)
+        await function()
+        key = function.key()
+        claim = {"generation": (await cache.get(key))["generation"], "pending": "old-0"}
+        while True:
+            await cache.set(key, claim, ttl=CLAIM_TTL_S)
+            if await call_briefly(function):
+                break
+            assert source.now_s() < 60
+        assert source.starts_s == about([0, 30])
+
+    run(script)
+
+
+def test_renewal_is_restarted_after_an_error(run, monkeypatch):
+    async def script(cluster):
+        cluster.expected_errors = ("renew the claim",)
+        source = Source(20)
+        calls = call_all(source.clients(cluster, 2))
+        await asyncio.sleep(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(ClaimWriter, "_encode_claim", None)
+            await asyncio.sleep(1)
+        assert await calls == [1, 1]
+        assert len(cluster.errors) == 1
+
+    run(script)
+
+
+def test_close_cancels_a_run_that_has_no_caller(run):
+    async def script(cluster):
+        source = Source(HANG, 0)
+        async with cluster.client() as cache:
+            await call_briefly(cache.memoize(prefix="f")(source.load))
+        assert await call_all(source.clients(cluster, 1)) == [2]
+        assert source.now_s() == about(1)
+
+    run(script)
+
+
+@pytest.mark.parametrize("value", [0, -1, math.nan, "5"])
+def test_invalid_option_is_rejected(value):
+    with pytest.raises((TypeError, ValueError), match="rerun_after"):
+        CacheClient().memoize(rerun_after=value)
+    with pytest.raises((TypeError, ValueError), match="rerun_after"):
+        blocking.CacheClient().memoize(rerun_after=value)(len)
