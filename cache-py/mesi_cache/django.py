@@ -91,7 +91,8 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
             raise ImproperlyConfigured(f"CACHES: {error}") from error
 
     def _to_ttl(self, timeout: Any) -> Any:
-        return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        ttl = int(timeout) if isinstance(timeout, str) else timeout  # As in Django's `RedisCache`.
+        return self.default_timeout if ttl is DEFAULT_TIMEOUT else ttl
 
     def _to_keys(self, keys: Iterable[Any], version: int | None) -> dict[str, Any]:
         return {self.make_and_validate_key(key, version): key for key in keys}

@@ -26,7 +26,10 @@ from mesi_cache.web_cache import WebCache
 __all__ = ["ClientCache", "EmbeddedCache"]
 
 Timeout = int | timedelta | None
-"""A time to live. None selects the default timeout, and 0 means no expiry."""
+"""A time to live. None selects the default timeout, and 0 means no expiry.
+
+A write with a negative timeout deletes the key, as in `SimpleCache`.
+"""
 
 
 class _Backend(BaseCache):
@@ -86,8 +89,11 @@ class _Backend(BaseCache):
         return [key for key in mapping if key not in failed_keys]
 
     def inc(self, key: str, delta: Any = 1) -> Any:
-        """Atomically add to a number, and return the sum. An absent key counts as 0."""
-        return self._web_cache.increment(key, delta, self._to_ttl(None))
+        """Atomically add to a number, and return the sum.
+
+        An absent key counts as 0, and is created without an expiry time, as in `RedisCache`.
+        """
+        return self._web_cache.increment(key, delta)
 
     def dec(self, key: str, delta: Any = 1) -> Any:
         """Atomically subtract from a number, and return the result. An absent key counts as 0."""

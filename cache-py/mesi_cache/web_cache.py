@@ -244,18 +244,18 @@ class WebCache:
             cache_key, lambda: self.cache.touch(cache_key, _limit(ttl)), False, is_write=True
         )
 
-    def increment(self, key: str, delta: Any, ttl: float | None) -> Any:
-        """Atomically add to a number. An absent key counts as 0 and is created with `ttl`."""
+    def increment(self, key: str, delta: Any) -> Any:
+        """Atomically add to a number. An absent key counts as 0, and is created with no expiry."""
         cache_key = self._to_cache_key(key)
-        return self._attempt(cache_key, lambda: self._increment(cache_key, delta, ttl), None)
+        return self._attempt(cache_key, lambda: self._increment(cache_key, delta), None)
 
-    def _increment(self, cache_key: str, delta: Any, ttl: float | None) -> Any:
+    def _increment(self, cache_key: str, delta: Any) -> Any:
         if type(delta) is int and abs(delta) <= MAX_INCREMENT:
             with suppress(NotAnInteger):
-                return self.cache.incr(cache_key, delta, ttl=_limit(ttl))
+                return self.cache.incr(cache_key, delta)
         try:
             return self._increment_with_cas(
-                cache_key, delta, partial(self._add, cache_key, ttl=ttl)
+                cache_key, delta, partial(self._add, cache_key, ttl=None)
             )
         except TypeError as error:
             raise NotAnInteger(

@@ -103,10 +103,29 @@ def test_flask_inc_adds_numbers_that_a_node_cannot(
     if value is not None:
         cache.set("number", value)
     assert cache.inc("number", delta) == cache.get("number") == (value or 0) + delta
-    assert shared.cache.ttl("flask:number") is not None
+    assert (shared.cache.ttl("flask:number") is None) == (value is None)
     cache.set("number", "text")
     with pytest.raises(NotAnInteger):
         cache.inc("number", delta)
+
+
+@pytest.mark.parametrize("delta", [1, -1, 0.5])
+def test_counter_that_flask_creates_does_not_expire(
+    create_backend: CreateBackend, url: str, delta: Any
+) -> None:
+    pytest.importorskip("flask_caching")
+    from mesi_cache.flask import ClientCache
+
+    shared = web_cache.WebCache(url, {}, f"flask{delta}:", lambda: ("s", ()), is_embedded=False)
+    cache = ClientCache(shared)
+    assert (cache.inc("up", delta), cache.dec("down", delta)) == (delta, -delta)
+    assert (shared.ttl("up"), shared.ttl("down")) == (None, None)
+
+
+def test_django_accepts_a_timeout_as_a_string(create_backend: CreateBackend, url: str) -> None:
+    cache = create_backend(url)
+    cache.set("text-timeout", 1, "600")
+    assert 300 < cache.ttl("text-timeout") <= 600
 
 
 def test_incr_is_one_request_on_a_busy_counter(create_backend: CreateBackend, url: str) -> None:
