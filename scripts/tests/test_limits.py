@@ -230,6 +230,10 @@ def cache_limits() -> Limits:
                 cache("node.client_calls.CLAIM_TTL_MS"),
                 idempotency_keys * cache.literal("core.machine", r"MAX_ENTRIES \* \((\d+) if"),
             ],
+            "write sessions": [
+                cache("core.directory.write_sessions.MAX_SESSIONS"),
+                cache("core.directory.write_sessions.SESSION_RETENTION_MS"),
+            ],
             "not accepted": [cache("storage.main_memory.MAX_UNSAVED_KEYS")],
             "Redis": [cache("core.stored_form.MAX_VALUE_BYTES")],
         },

@@ -231,7 +231,10 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
             "`write_id`, and the write's `keys` in their original order.\n"
             "4. Check the `status` of each result. `applied` comes with the write's `version`, and "
             "with the `value` of an increment. `canceled` means that the write has not changed the "
-            "key and never will, so you can send it again with the next number.",
+            "key and never will, so you can send it again with the next number.\n\n"
+            "A node remembers the latest write of 100,000 sessions, where each key of a batch "
+            "counts. If it has had to forget a write of the last ten minutes, it responds with 503 "
+            "instead of `canceled`, and the outcome stays unknown.",
             body=schemas.CancelWrites,
             response_types=(responses.CancelResponse,),
             responses={

@@ -294,7 +294,9 @@ class Directory:
         record = request.result[1]
         if record is None:
             if isinstance(message.operation, Cancel) and (
-                outcome := self.idempotency.sessions.outcome(message.operation.write_id)
+                outcome := self.idempotency.sessions.outcome(
+                    message.operation.write_id, step.cluster_ms
+                )
             ):
                 request.result = (outcome, None)
             return Event.NO_CHANGE

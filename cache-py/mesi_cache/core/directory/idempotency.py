@@ -56,7 +56,7 @@ class IdempotencyTable:
         """Return all entries."""
         return (
             *((name, *entry[:3]) for name, entry in self._entries.items()),
-            *((name, *entry) for name, entry in self.sessions.entries.items()),
+            *self.sessions.rows(),
         )
 
     def restore(self, name: str, fingerprint: str, until_ms: int, outcome: Outcome) -> bool:

@@ -12,6 +12,10 @@ grows with the number of sessions, and not with the number of writes. Both the o
 markers are stored as rows of `idempotency.py` with reserved names. They are therefore logged, sent
 to the key's backup and moved with the key like any other idempotency key.
 
+If the table is full, it drops its oldest outcome early. Until that outcome would have expired, a
+missing entry no longer proves that a write was not applied, so a `Cancel` fails instead. The table
+exports that time as one more row, because a member that receives its rows lacks the same outcomes.
+
 Unlike an idempotency key, a label needs no further message, and an owner keeps its line. Only a
 cluster with backups accepts a `Cancel`. A marker lasts for an hour. A node that resumes from a
 pause of ten minutes briefly rejects labeled writes, because those in its sockets may be older than
@@ -19,7 +23,7 @@ that.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from mesi_cache.core.records import Cancel, IdempotencyKey, Outcome, WriteId
 
@@ -27,6 +31,9 @@ SESSION_PREFIX = "\x00session\x00"
 SESSION_RETENTION_MS = 600_000
 MAX_SESSIONS = 100_000  # Far more writes than a node applies while a client waits for a failover.
 CANCELED = "The client has canceled this write"
+# A rejection, because a member of any release reports other statuses as "not applied".
+FORGOTTEN = Outcome("full", 0, b"Too many recent writes: the outcome of this one is unknown")
+_FORGOTTEN_NAME = SESSION_PREFIX  # No session has an empty name.
 
 
 def session_key(write_id: WriteId) -> IdempotencyKey:
@@ -58,15 +65,31 @@ class WriteSessions:
     def __init__(self) -> None:
         # Name -> (write number, expiry time, outcome), least recently written first.
         self.entries: OrderedDict[str, tuple[str, int, Outcome]] = OrderedDict()
+        # The latest expiry time of an entry that was dropped early, in cluster time, or 0.
+        self._forgotten_until_ms = 0
 
-    def outcome(self, write_id: WriteId) -> Outcome | None:
-        """Return the outcome of a write, or None if the write has not been applied."""
+    def rows(self) -> Iterator[tuple[str, str, int, Outcome]]:
+        """Yield the arguments with which `add` rebuilds this table."""
+        yield from ((name, *entry) for name, entry in self.entries.items())
+        if until_ms := self._forgotten_until_ms:
+            yield _FORGOTTEN_NAME, str(until_ms), until_ms, FORGOTTEN
+
+    def outcome(self, write_id: WriteId, cluster_ms: float) -> Outcome | None:
+        """Return the outcome of a write, None if it was not applied, or `FORGOTTEN` if unknown."""
         key = session_key(write_id)
         entry = self.entries.get(key.name)
-        return entry[2] if entry is not None and entry[0] == key.fingerprint else None
+        if entry is not None and entry[0] == key.fingerprint:
+            return entry[2]
+        # The write came after the session's entry. If that is newer than all dropped entries, the
+        # write cannot be one of them.
+        earliest_until_ms = max(cluster_ms, entry[1] if entry else 0)
+        return FORGOTTEN if 0 < earliest_until_ms <= self._forgotten_until_ms else None
 
     def add(self, name: str, number: str, until_ms: int, outcome: Outcome) -> bool:
         """Record a write. Return False if a later write of its session is already recorded."""
+        if name == _FORGOTTEN_NAME:
+            self._forgotten_until_ms = max(self._forgotten_until_ms, until_ms)
+            return self._forgotten_until_ms == until_ms
         entries = self.entries
         latest = entries.get(name)
         if latest is not None:
@@ -75,10 +98,10 @@ class WriteSessions:
             entries.move_to_end(name)
         else:
             written_ms = until_ms - SESSION_RETENTION_MS
-            while entries and (
-                len(entries) >= MAX_SESSIONS or next(iter(entries.values()))[1] < written_ms
-            ):
+            while entries and next(iter(entries.values()))[1] < written_ms:
                 entries.popitem(last=False)
+            if len(entries) >= MAX_SESSIONS:
+                self.add(_FORGOTTEN_NAME, *entries.popitem(last=False)[1])
         entries[name] = (number, until_ms, outcome)
         return True
 

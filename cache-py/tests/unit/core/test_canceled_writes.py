@@ -10,7 +10,7 @@ import pytest
 from cache_support.replicated_cluster import LEASE_MS, ReplicatedCluster
 from mesi_cache.core.directory import write_sessions
 from mesi_cache.core.directory.idempotency import IdempotencyTable
-from mesi_cache.core.directory.write_sessions import CANCELED, session_key
+from mesi_cache.core.directory.write_sessions import CANCELED, FORGOTTEN, session_key
 from mesi_cache.core.messages import Replicate
 from mesi_cache.core.records import Incr, Outcome, Write, WriteId
 from mesi_cache.core.replication.detector import LONG_PAUSE_MS
@@ -85,7 +85,10 @@ def test_only_the_latest_write_of_a_session_is_stored() -> None:
     older = session_key(WriteId("session", 9))
     assert not table.restore(older.name, older.fingerprint, 1, Outcome("done", 9))
     restored = IdempotencyTable(table.rows())
-    assert (len(restored.rows()), restored.sessions.outcome(WRITE_ID)) == (1, Outcome("done", 10))
+    assert (len(restored.rows()), restored.sessions.outcome(WRITE_ID, 0)) == (
+        1,
+        Outcome("done", 10),
+    )
 
 
 def test_sessions_are_limited_in_number_and_age(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,7 +96,43 @@ def test_sessions_are_limited_in_number_and_age(monkeypatch: pytest.MonkeyPatch)
     table = IdempotencyTable()
     for name in "abcde":
         table.add(session_key(WriteId(name, 1)), 0, 0, Outcome("done", 1))
-    assert [row[0][-1] for row in table.rows()] == ["c", "d", "e"]
+    assert [name[-1] for name in table.sessions.entries] == ["c", "d", "e"]
     later_ms = write_sessions.SESSION_RETENTION_MS + 1
     table.add(session_key(WriteId("f", 1)), later_ms, later_ms, Outcome("done", 1))
-    assert len(table.rows()) == 1
+    assert len(table.sessions.entries) == 1
+
+
+def test_forgotten_write_is_unknown_until_it_would_have_expired(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(write_sessions, "MAX_SESSIONS", 2)
+    table = IdempotencyTable()
+    for time_ms, name in enumerate("abc"):
+        table.add(session_key(WriteId(name, 1)), time_ms, time_ms, Outcome("done", 1))
+    for sessions in (table.sessions, IdempotencyTable(table.rows()).sessions):
+        assert sessions.outcome(WriteId("a", 1), 3) == FORGOTTEN
+        assert sessions.outcome(WriteId("b", 1), 3) == Outcome("done", 1)
+        assert sessions.outcome(WriteId("b", 2), 3) is None
+        assert sessions.outcome(WriteId("a", 1), write_sessions.SESSION_RETENTION_MS + 1) is None
+
+
+@pytest.mark.parametrize("event", ["nothing", "failover", "keys return"])
+def test_cancel_of_a_forgotten_write_fails(
+    cluster: ReplicatedCluster, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    monkeypatch.setattr(write_sessions, "MAX_SESSIONS", 2)
+    key = cluster.key_stored_by("a", "b")
+    if event == "keys return":  # Node a then receives only the entries that b has kept.
+        cluster.crash("a")
+        cluster.call("c", key, Incr(1))
+    for write_id in (WRITE_ID, WriteId("second", 1), WriteId("third", 1)):
+        write = cluster.submit("c", key, Incr(1), write_id=write_id)
+        cluster.run_until(lambda write=write: write.response)
+    if event == "failover":
+        cluster.crash("a")
+        cluster.call("c", key, Incr(1))
+    elif event == "keys return":
+        cluster.start("a")
+        cluster.run_until(cluster.is_in_sync)
+    for _ in range(2):
+        assert cluster.cancel("c", key, WRITE_ID) == Unavailable(True, FORGOTTEN.value.decode())
