@@ -230,12 +230,11 @@ class StepExecutor(StorageListener):
                 self._loopback.append((target, message))
             else:
                 self._peers.send(target, message)
+        if step.transitions:  # These come first in the log, because they cause the responses.
+            self._log_transitions(step.transitions)
+            self.watchers.wake(step.transitions)
         if step.responses:
             self._respond(step.responses)
-        if step.transitions:
-            self.watchers.wake(step.transitions)
-            # Log the transitions after this iteration's messages have been sent.
-            asyncio.get_running_loop().call_soon(self._log_transitions, step.transitions)
         if step.load:
             self._load(step)
         if step.has_background_work:

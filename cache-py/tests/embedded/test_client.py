@@ -152,3 +152,12 @@ async def test_warning_about_a_large_memoized_result_names_the_limit(
     async with nodes(1, tmp_path, max_body_bytes=1024) as (node,), CacheClient(node.url) as cache:
         assert await cache.memoize(prefix="large")(load)() == await load()
     assert "--max_body_bytes=1024" in caplog.text
+
+
+async def test_transition_is_logged_before_its_response(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "mesi_cache")
+    async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as cache:
+        await cache.set("city", "Balikpapan")
+    assert caplog.text.index("MODIFY") < caplog.text.index("WRITE key=city done")
