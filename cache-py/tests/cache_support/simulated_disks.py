@@ -23,7 +23,7 @@ from unittest import mock
 from mesi_cache.storage.directory import disk_reserve
 from mesi_cache.storage.log import write_log
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
-from mesi_cache.vendor.nodekit.system import clock, files
+from mesi_cache.vendor.nodekit.system import clock, files, threads
 from testkit.sim.coverage import Coverage
 from testkit.sim.machines import LONG_SYNC_S, Machine
 from testkit.sim.streams import StreamLoop
@@ -56,7 +56,7 @@ class WorkerLoop(StreamLoop):
     def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
-        if executor is None:
+        if executor is None or executor is threads._pools.get(self):  # Jobs run in any order.
             return super().run_in_executor(None, function, *arguments)
         future: asyncio.Future[T] = self.create_future()
         jobs = self._jobs.setdefault(executor, deque())
