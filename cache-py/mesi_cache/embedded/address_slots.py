@@ -36,6 +36,7 @@ from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
 from mesi_cache.vendor.nodekit.peers.resolver import new_session
+from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)
 
@@ -58,9 +59,9 @@ async def claim_slot(
     started_at = next_request_at = loop.time()
     unusable_urls: set[str] = set()
     while True:
-        await asyncio.to_thread(check.run)  # The members can change while this process waits.
+        await run_in_thread(check.run)  # The members can change while this process waits.
         errors: list[ConfigError] = []
-        for slot in await asyncio.to_thread(_prepare_slots, slots):
+        for slot in await run_in_thread(_prepare_slots, slots):
             try:
                 return await _open(slot)
             except ConfigError as e:
@@ -98,7 +99,7 @@ async def _open(slot: Config) -> MemberResources:
     """Open `slot` in a thread. If the caller is canceled, close the slot once it has opened."""
     # A slot that is in use is normal, but Sentry reports every task that ends with an exception.
     # The opening is therefore a plain future.
-    opening = asyncio.get_running_loop().run_in_executor(None, _open_resources, slot)
+    opening = run_in_thread(_open_resources, slot)
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
@@ -222,7 +223,7 @@ class StandIns:
                 await self._member.node.change_members("leave", url, lost=False)
             else:  # It has handed over its keys.
                 await self._release(stand_in)
-                await asyncio.to_thread(archive_data_dir, slot)
+                await run_in_thread(archive_data_dir, slot)
 
     def _warn_about_shared_process(self) -> None:
         """Log once that other processes depend on this one, because it has several votes."""
@@ -238,7 +239,7 @@ class StandIns:
         """Return whether no process is serving `slot` or holding its port."""
         if slot.url == self._member.url or slot.url in self._member.connected:
             return False
-        return await asyncio.to_thread(_is_port_free, slot)
+        return await run_in_thread(_is_port_free, slot)
 
     def _removed_slots(self, member_urls: set[str]) -> list[Config]:
         """Return the slots that were removed from the list but still have data on this machine."""
@@ -254,7 +255,7 @@ class StandIns:
 
     async def _start_stand_in(self, slot: Config) -> None:
         try:
-            configs = await asyncio.to_thread(_prepare_slots, self._slots)
+            configs = await run_in_thread(_prepare_slots, self._slots)
             config = next((candidate for candidate in configs if candidate.url == slot.url), slot)
             resources = await _open(config)
         except SlotInUseError as e:
@@ -263,7 +264,7 @@ class StandIns:
         try:
             stand_in = self._by_url[slot.url] = _StandIn(resources, self._member.url)
         except Exception:  # A certificate or the tokens file has become unreadable.
-            await asyncio.to_thread(close_resources, resources)
+            await run_in_thread(close_resources, resources)
             raise
         log.info("no process is serving %s: standing in until a worker claims it", slot.url)
         try:
@@ -283,7 +284,7 @@ async def _close(stand_in: _StandIn) -> None:
     try:
         await stand_in.stop()
     finally:
-        await asyncio.to_thread(close_resources, stand_in.resources)
+        await run_in_thread(close_resources, stand_in.resources)
 
 
 def _member_urls(member: Member) -> tuple[set[str], bool]:

@@ -2,7 +2,8 @@
 
 This is the same node that `main.py` runs. It uses the program's event loop, and listens on its own
 port for other members and HTTP clients. It does not install signal handlers, configure logging or
-set an event loop policy.
+set an event loop policy. It has its own worker threads. Only redis-py uses the loop's default pool,
+to look up a host name in `store`, so pass an IP address there if the program can fill that pool.
 
 The node runs on the event loop that started it, and calls from other threads' loops are forwarded
 there. A program that forks must start the node after the fork. In a child of a process with a

@@ -34,6 +34,7 @@ from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
+from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)
 
@@ -184,7 +185,7 @@ class EmbeddedMember:
             await member.launch(self._publish_node)
         except BaseException:
             await resources.lifecycle.close()
-            await asyncio.to_thread(close_resources, resources)
+            await run_in_thread(close_resources, resources)
             raise
         if member.node is not None:
             await _wait_until_joined(member.node)
@@ -274,7 +275,7 @@ class EmbeddedMember:
     async def _restart_if_files_are_lost(self, member: Member) -> None:
         if not await _has_lost_files(member.resources):
             return
-        if await asyncio.to_thread(member.resources.data_dir.has_moved):
+        if await run_in_thread(member.resources.data_dir.has_moved):
             self._tasks.spawn(self._check_files_later(member))  # A deletion may follow the move.
             return
         log.warning("restarting the cache node, because its files were deleted")
@@ -320,7 +321,7 @@ class EmbeddedMember:
             await asyncio.gather(*stopping)
         finally:
             for item in resources:
-                await asyncio.to_thread(close_resources, item)
+                await run_in_thread(close_resources, item)
 
     def after_fork(self) -> None:
         """Detach from the node, which keeps running in the parent process."""

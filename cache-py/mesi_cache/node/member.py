@@ -41,6 +41,7 @@ from mesi_cache.vendor.nodekit.lifecycle.gate import Inquiries, wait_until_usabl
 from mesi_cache.vendor.nodekit.observability.common_metrics import CommonMetrics
 from mesi_cache.vendor.nodekit.system import process, remedies
 from mesi_cache.vendor.nodekit.system.data_dir import DirectoryInUseError
+from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)
 
@@ -156,8 +157,8 @@ class Member:
                 if not await self._wait_at_gate(client_ssl, stop_event):
                     return None
                 if lifecycle.condition is Condition.DAMAGED:
-                    lifecycle.renew(await asyncio.to_thread(resources.discard_data))
-                memory = await asyncio.to_thread(resources.open_memory)
+                    lifecycle.renew(await run_in_thread(resources.discard_data))
+                memory = await run_in_thread(resources.open_memory)
 
         # 3. Wait until the wall clock reaches the new epoch. If the disk is lost, the next start
         # takes its epoch from the clock, and that epoch must be higher.
