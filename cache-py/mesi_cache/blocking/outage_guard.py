@@ -126,6 +126,8 @@ class OutageGuard:
                     return
                 probe.has_result.set()
                 time.sleep(PROBE_INTERVAL_S)
+        except Exception:  # Without a working probe, callers would skip a healthy home forever.
+            log.exception("the outage probe failed, restarting at the next failed call")
         finally:
             self._finish(home, probe)
 

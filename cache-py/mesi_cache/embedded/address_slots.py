@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 
 import aiohttp
 
@@ -171,7 +171,7 @@ class StandIns:
         self._by_url: dict[str, _StandIn] = {}
         self._releasing: asyncio.Future[None] | None = None
         self._vacant_urls: set[str] = set()  # The slots that the previous check found vacant.
-        self._errors: dict[str, str] = {}  # Activity -> its latest error, which has been logged.
+        self._errors: dict[str, str] = {}  # URL -> its latest error, which has been logged.
         self._has_warned = False  # Whether the risk of the current stand-ins has been logged.
 
     @property
@@ -183,24 +183,15 @@ class StandIns:
         """Start and stop stand-ins as slots become vacant or are requested, until canceled."""
         while True:
             await asyncio.sleep(VACANCY_CHECK_S)
-            removed_slots = []
-            with self._logging_errors("check the member list"):
-                self._warn_about_shared_process()
-                removed_slots = self._removed_slots(_member_urls(self._member)[0])
+            self._warn_about_shared_process()
+            removed_slots = self._removed_slots(_member_urls(self._member)[0])
             for slot in (*self._slots, *removed_slots):
-                with self._logging_errors(f"stand in for {slot.url}"):
+                try:
                     await self._check_slot(slot, is_removed=slot in removed_slots)
-
-    @contextmanager
-    def _logging_errors(self, activity: str) -> Iterator[None]:
-        """Log an error unless it is a repetition, and leave the retry to the next round."""
-        try:
-            yield
-        except Exception as e:  # One failure must affect neither the other slots nor later rounds.
-            if self._errors.get(activity) != repr(e):
-                self._errors[activity] = repr(e)
-                is_unexpected = not isinstance(e, ConfigError | OSError)
-                log.warning("cannot %s, will retry: %s", activity, e, exc_info=is_unexpected)
+                except (ConfigError, OSError) as e:  # An unusable slot must not affect the others.
+                    if self._errors.get(slot.url) != repr(e):
+                        self._errors[slot.url] = repr(e)
+                        log.warning("cannot stand in for %s, will retry: %s", slot.url, e)
 
     async def _check_slot(self, slot: Config, *, is_removed: bool) -> None:
         url = slot.url

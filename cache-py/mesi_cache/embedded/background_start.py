@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from mesi_cache.config import ConfigError
 from mesi_cache.node.member import Member
+from mesi_cache.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)
 
@@ -24,13 +25,14 @@ class HostedMember(Member):
         if self.resources.memory is not None:
             await self.start(stop_event)
         else:
-            self._waiting = asyncio.create_task(self._wait(stop_event, on_repaired)), stop_event
+            tasks = halting(f"starting {self.url}", lambda _: self._on_halt())
+            self._waiting = tasks.spawn(self._wait(stop_event, on_repaired)), stop_event
 
     async def _wait(self, stop_event: asyncio.Event, on_repaired: Callable[[], None]) -> None:
         try:
             await self.start(stop_event)
-        except Exception as e:  # No caller is left to receive the error.
-            log.error("cannot start %s: %s", self.url, e, exc_info=not isinstance(e, ConfigError))
+        except ConfigError as e:  # No caller is left to receive the error.
+            log.error("cannot start %s: %s", self.url, e)
             self._on_halt()
         else:
             if not stop_event.is_set():
@@ -41,5 +43,5 @@ class HostedMember(Member):
         if self._waiting is not None:
             task, stop_event = self._waiting
             stop_event.set()
-            await task
+            await asyncio.wait((task,))
         await super().stop(linger_s)

@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import weakref
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -33,7 +34,7 @@ from mesi_cache.node.member import Member, SlotInUseError
 from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
-from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
+from mesi_cache.vendor.nodekit.system.tasks import halting, start_restarting
 from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ START_RETRY_S = 1.0
 RESTART_DELAY_S = 1.5
 JOIN_TIMEOUT_S = 3.0
 READY_TIMEOUT_S = 4.0  # How long a call waits for a slot. Matches the core's call timeout.
+_CLAIM_TASK = "claim a cache address"
 _HALTED = (
     "The data directory failed, or a safety check failed: correct the cause that the log names, "
     "and restart this process"
@@ -86,7 +88,7 @@ class EmbeddedMember:
         self._on_change = on_change
         self._member: Member | None = None
         self._stand_ins: StandIns | None = None
-        self._tasks = BackgroundTasks(_log_task_failure)
+        self._tasks: dict[str, asyncio.Task[None]] = {}  # The restarting tasks, by name.
         self._ready = asyncio.Event()
         self.halted = False
         # The task that closes a halted member. Canceling it would leave the port and files open.
@@ -133,11 +135,14 @@ class EmbeddedMember:
                     raise type(e)(f"{e} ({_HELD_LOCALLY})") from None
                 raise
             self._not_running_reason = "no address is free: list one address for each process"
-            self._tasks.spawn(self._claim_in_background(check))
+            self._spawn(_CLAIM_TASK, self._claim_in_background, check)
         except BaseException:
             self.host = None
             raise
         running_members.add(self)
+
+    def _spawn(self, name: str, work: Callable[..., Awaitable[None]], *args: object) -> None:
+        self._tasks[name] = start_restarting(name, partial(work, *args))
 
     def _create_check(self) -> SlotCheck:
         return SlotCheck(self._slots, _local_urls(), is_list=self._config_for is not None)
@@ -157,15 +162,15 @@ class EmbeddedMember:
             self._config_for = lambda address: config_for(address).resolve_paths(directory)
 
     async def _claim_in_background(self, check: SlotCheck, delay_s: float = 0.0) -> None:
-        """Wait for a slot and start serving. Try again after any error."""
+        """Wait for a slot and start serving. Try again if the slot cannot be opened."""
         await asyncio.sleep(delay_s)
         while True:
             try:
                 await self._serve(await self._wait_for_slot(check))
-            except Exception as e:  # The cause may be temporary, such as a full disk.
+            except (ConfigError, OSError) as e:  # The cause may be temporary, such as a full disk.
                 if self._not_running_reason != str(e):
                     self._not_running_reason = str(e)
-                    log.exception("the cache node cannot start, will retry")
+                    log.error("the cache node cannot start, will retry: %s", e)
                 await asyncio.sleep(START_RETRY_S)
             else:
                 return
@@ -196,7 +201,7 @@ class EmbeddedMember:
             self._not_running_reason = resources.lifecycle.not_ready_reason or "starting"
         if self._config_for is not None:
             self._stand_ins = StandIns(self._slots, self._config_for, member)
-            self._tasks.spawn(self._stand_ins.watch())
+            self._spawn("serve vacant cache addresses", self._stand_ins.watch)
 
     def _publish_node(self) -> None:
         if self._member is not None:
@@ -229,7 +234,7 @@ class EmbeddedMember:
         """Return the node like `require_node`, but first wait for a slot if necessary."""
         if self._recovery is not None and not self._recovery.done():
             await asyncio.wait((self._recovery,), timeout=READY_TIMEOUT_S)
-        if self.node is None and (self._tasks.running or self._member is not None):
+        if self.node is None and (self._tasks or self._member is not None):
             try:
                 async with ResponseTimeout(READY_TIMEOUT_S):
                     await self._ready.wait()
@@ -268,27 +273,33 @@ class EmbeddedMember:
         """Stop serving after a fatal error, as if the process had crashed."""
         log.error("the cache node has stopped: its data directory or a safety check failed")
         if not self.halted and self._member is not None:
-            self._recovery = asyncio.create_task(self._restart_if_files_are_lost(self._member))
+            self._start_recovery(self._member)
         self.halted = True
         self._on_change()
+
+    def _start_recovery(self, member: Member) -> None:
+        # If this task fails, the state of the files is unknown, so the member stays halted.
+        tasks = halting("the recovery of the halted cache node", lambda _: None)
+        self._recovery = tasks.spawn(self._restart_if_files_are_lost(member))
 
     async def _restart_if_files_are_lost(self, member: Member) -> None:
         if not await _has_lost_files(member.resources):
             return
         if await run_in_thread(member.resources.data_dir.has_moved):
-            self._tasks.spawn(self._check_files_later(member))  # A deletion may follow the move.
+            # A deletion may follow the move.
+            self._spawn("check the moved data directory", self._check_files_later, member)
             return
         log.warning("restarting the cache node, because its files were deleted")
         try:
             await self._close("it is restarting, because its files were deleted")
         except Exception:  # The port and the files are closed nevertheless.
             log.exception("the halted cache node did not stop cleanly")
+        self._spawn(_CLAIM_TASK, self._claim_in_background, self._create_check(), RESTART_DELAY_S)
         self.halted = False
-        self._tasks.spawn(self._claim_in_background(self._create_check(), RESTART_DELAY_S))
 
     async def _check_files_later(self, member: Member) -> None:
         await asyncio.sleep(START_RETRY_S)
-        self._recovery = asyncio.create_task(self._restart_if_files_are_lost(member))
+        self._start_recovery(member)
 
     # --- Shutdown ---
 
@@ -307,7 +318,7 @@ class EmbeddedMember:
         await self._close("it has been stopped", has_loop_ended=host.has_ended())
 
     async def _close(self, reason: str, *, has_loop_ended: bool = False) -> None:
-        member, stand_ins, tasks = self._member, self._stand_ins, self._tasks
+        member, stand_ins, tasks = self._member, self._stand_ins, self._tasks.values()
         resources = self._detach(reason)
         try:
             if has_loop_ended:
@@ -316,7 +327,9 @@ class EmbeddedMember:
                     "wait for its leases"
                 )
                 return
-            await tasks.stop()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
             stopping = [item.stop() for item in (member, stand_ins) if item is not None]
             await asyncio.gather(*stopping)
         finally:
@@ -340,7 +353,7 @@ class EmbeddedMember:
         if self._stand_ins is not None:
             resources += self._stand_ins.resources
         self._member = self.node = self._stand_ins = None
-        self._tasks = BackgroundTasks(_log_task_failure)
+        self._tasks = {}
         self._ready = asyncio.Event()
         self._not_running_reason = reason
         self._on_change()
@@ -376,7 +389,3 @@ async def _wait_until_joined(node: NodeDriver) -> None:
         if node.membership.rejection_reason() is None:
             return
         await asyncio.sleep(JOIN_TIMEOUT_S / 100)
-
-
-def _log_task_failure(error: BaseException) -> None:
-    log.error("the cache node has stopped managing its addresses", exc_info=error)

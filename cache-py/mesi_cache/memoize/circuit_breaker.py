@@ -15,9 +15,10 @@ from typing import Protocol, TypeVar
 
 from mesi_cache.core.records import Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable
-from mesi_cache.errors import CacheUnavailable, NotRunning
+from mesi_cache.errors import CacheError, CacheUnavailable, NotRunning
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
+from mesi_cache.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +107,9 @@ class CircuitBreaker:
                 f"a request to {home or 'the cache'} has failed or timed out: memoized functions "
                 "run without the cache for its keys until it responds",
             )
-            task = self._probes[home] = asyncio.ensure_future(self._probe_until_healthy(home))
+            task = self._probes[home] = start_restarting(
+                "probe an unavailable cache node", lambda: self._probe_until_healthy(home)
+            )
             task.add_done_callback(lambda _: self._close_circuits(home))
 
     async def _probe_until_healthy(self, home: str) -> None:
@@ -137,8 +140,8 @@ class CircuitBreaker:
                 await self._cache.read(key)
         except TimeoutError:
             return False
-        except CacheUnavailable as e:
-            return isinstance(e, NotRunning)  # Stop probing if the node has stopped.
+        except CacheError as e:  # Callers must see other errors, such as a revoked token.
+            return isinstance(e, NotRunning) or not isinstance(e, CacheUnavailable)
         return True
 
     def _close_circuits(self, home: str) -> None:
