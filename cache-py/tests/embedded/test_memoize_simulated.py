@@ -32,7 +32,7 @@ class Source:
         self.reads = 0
         self._world = world
 
-    def memoized(self, cache: CacheNode) -> Any:
+    def memoized(self, cache: CacheNode, **options: Any) -> Any:
         async def load(key: str) -> int:
             self.reads += 1
             value = self.newest[key]
@@ -42,11 +42,14 @@ class Source:
             return value
 
         ttl = self._world.rng.choice((None, 0.3))
-        return cache.memoize(prefix="load", ttl=ttl)(load)
+        return cache.memoize(prefix="load", ttl=ttl, **options)(load)
 
 
 @pytest.mark.sim
-def test_no_stale_result_after_invalidation(workers: Workers, tmp_path: Path) -> None:
+@pytest.mark.parametrize("rerun_after_s", [30, 0.03])
+def test_no_stale_result_after_invalidation(
+    workers: Workers, tmp_path: Path, rerun_after_s: float
+) -> None:
     """Results must also be fresh while an outage makes calls bypass the cache."""
     coverage: Counter[str] = Counter()
 
@@ -71,7 +74,7 @@ def test_no_stale_result_after_invalidation(workers: Workers, tmp_path: Path) ->
                     coverage["read"] += 1
 
             async def client(cache: CacheNode, _: str) -> None:
-                load = source.memoized(cache)
+                load = source.memoized(cache, rerun_after=rerun_after_s)
                 while True:
                     try:
                         async with asyncio.timeout(rng.choice((None, None, 0.001, 0.5))):

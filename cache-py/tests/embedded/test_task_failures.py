@@ -8,11 +8,15 @@ from typing import Any
 
 import pytest
 
+from cache_support.embedded_nodes import free_ports
 from cache_support.simulated_workers import Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable
+from mesi_cache.blocking import CacheClient, outage_guard
+from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded import lifecycle
 from mesi_cache.embedded.address_slots import StandIns
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+from testkit import cluster
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -93,3 +97,13 @@ def test_outage_probe_is_restarted(
 
     workers.run(main, seed=1)
     assert caplog.text.count("restarting in 1 s") == 1
+
+
+async def test_failed_probe_thread_is_logged_and_lets_calls_through(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    fail_once(monkeypatch, outage_guard._Probe, "attempt")
+    guard = outage_guard.OutageGuard(CacheClient(f"127.0.0.1:{free_ports(1)[0]}"))
+    guard.record_failure(CacheUnavailable(Unavailable(True, "down"), "k"))
+    await cluster.until(lambda: not guard.is_down("k"), "the probe has ended")
+    assert "the outage probe failed" in caplog.text
