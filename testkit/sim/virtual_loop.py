@@ -21,9 +21,10 @@ import logging
 import math
 import random
 import selectors
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+import sys
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from itertools import count
@@ -35,6 +36,7 @@ from unittest import mock
 from testkit.sim.hashing import NumberedTask, numbered_hashes
 
 POLL_INTERVAL_S = 0.05
+_START_THREAD = "start_thread_or_greenlet"  # The source of earlier releases lacks it.
 T = TypeVar("T")
 L = TypeVar("L", bound="VirtualLoop")
 
@@ -294,6 +296,16 @@ def _set_exception(future: asyncio.Future[Any], error: Exception) -> None:
         future.set_exception(error)
 
 
+@contextmanager
+def _inline_token_functions() -> Iterator[None]:
+    """Make clients call token functions directly, because virtual time would outrun a thread."""
+    with ExitStack() as stack:
+        for name, module in list(sys.modules.items()):
+            if name.endswith("nodekit.client.credentials") and hasattr(module, _START_THREAD):
+                stack.enter_context(mock.patch.object(module, _START_THREAD, lambda run, _: run()))
+        yield
+
+
 def run_virtually(
     main: Callable[[L], Coroutine[Any, Any, T]],
     rng: Random,
@@ -307,7 +319,7 @@ def run_virtually(
     random.setstate(rng.getstate())
     loop = loop_factory(rng)
     try:
-        with numbered_hashes([asyncio.BaseProtocol, asyncio.Timeout]):
+        with numbered_hashes([asyncio.BaseProtocol, asyncio.Timeout]), _inline_token_functions():
             return loop.run_until_complete(main(loop))
     finally:
         loop.after_iteration = lambda: None

@@ -32,10 +32,13 @@ from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open
 from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import Member, SlotInUseError, bind, open_member
+from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
+from mesi_cache.vendor.nodekit.peers.connections import LINK_ERRORS
 from mesi_cache.vendor.nodekit.peers.resolver import new_session
+from mesi_cache.vendor.nodekit.peers.secret_headers import secret_headers_for
 from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)
@@ -122,15 +125,15 @@ def _close_abandoned(opening: asyncio.Future[MemberResources]) -> None:
 
 async def _request_release(slot: Config) -> None:
     """Request `slot` from its current holder, which releases it only if it is a stand-in."""
-    headers = slot.cluster_secret.headers() if slot.cluster_secret else {}
-    context = TlsContexts(slot.tls).client if slot.tls else None
+    secret, context = slot.cluster_secret, TlsContexts(slot.tls).client if slot.tls else None
     try:
+        headers = await secret_headers_for(slot.url, LINK_SERVICE, LINK_PATH, secret, context)
         async with (
             new_session(context, timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)) as session,
             session.post(slot.url + RELEASE_PATH, headers=headers) as response,
         ):
             log.debug("%s responded to a release request with status %s", slot.url, response.status)
-    except (aiohttp.ClientError, OSError, TimeoutError) as e:
+    except (aiohttp.ClientError, *LINK_ERRORS) as e:
         log.debug("%s: %s", slot.url, e)
 
 

@@ -67,7 +67,12 @@ def test_slot_in_use_fails_no_task(workers: Workers) -> None:
     workers.run(main, seed=1)
 
 
-def test_single_worker_stands_in_and_releases_slots(workers: Workers) -> None:
+@pytest.mark.parametrize("secret", ["", "two\nlines"])
+def test_single_worker_stands_in_and_releases_slots(
+    workers: Workers, secret: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CLUSTER_SECRET", secret)
+
     async def main(loop: StreamLoop) -> None:
         one = await workers.start(new_node(3), "one")
         await increment_all(one, 1)

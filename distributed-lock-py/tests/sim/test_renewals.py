@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from lock_manager.client import LockClient, renewal, session
 from lock_manager.client.leases import Lease
 from lock_manager.client.protocol import LockProtocol
 from lock_manager.vendor.nodekit.client import credentials
+from lock_manager.vendor.nodekit.client.runtime.background import start_thread_or_greenlet
 from lock_support.simulated_service import Balancer, simulate_service
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -198,10 +200,11 @@ def test_hung_token_function_delays_no_renewal(tmp_path, monkeypatch):
         return "app"
 
     async def main(service):
-        async with holding(service.urls, 1, token=read_token) as (lease,):
-            await asyncio.sleep(30)
-            assert not lease.lost
-            assert next(calls) <= 4  # The calls start after 0, 1, 6 and 16 s.
+        with mock.patch.object(credentials, "start_thread_or_greenlet", start_thread_or_greenlet):
+            async with holding(service.urls, 1, token=read_token) as (lease,):
+                await asyncio.sleep(30)
+                assert not lease.lost
+                assert next(calls) <= 4  # The calls start after 0, 1, 6 and 16 s.
 
     monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 0)  # Virtual time stands still in that wait.
     try:
