@@ -27,7 +27,7 @@ _WRAPPER_MODULES = ("nodekit.system.tasks", "nodekit.http.server", "nodekit.http
 
 
 class Fate(Enum):
-    """What follows an exception in a task. In all three cases, the exception is logged."""
+    """The consequence of an exception in a task. In all three cases, the exception is logged."""
 
     HALTS = "the node exits with an error"
     RESTARTS = "the same task does its work again"
@@ -155,8 +155,8 @@ class TaskFates(logging.Handler):
             for task, probe in self._probes.items():
                 name = probe.find_name(self._package)
                 is_old = self._check.loop.time() - probe.started_s >= MIN_AGE_S
-                is_wanted = is_old and probe.is_alive() and (probe.machine is None) == in_clients
-                if is_wanted and name is not None and name not in fates:
+                is_candidate = is_old and probe.is_alive() and (probe.machine is None) == in_clients
+                if is_candidate and name is not None and name not in fates:
                     fates[name] = await self._plant(name, task, probe)
                     await self.recover()
                     break
