@@ -134,7 +134,7 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         """Give up all copies and connections. The client reconnects if it is used again."""
         async with AsyncExitStack() as steps:  # These run in reverse, even after a cancellation.
             steps.push_async_callback(self._cluster.group.close)
-            steps.push_async_callback(self._memoize_cache.memoized.stop_probing)
+            steps.push_async_callback(self._memoize_cache.memoized.stop_probing, self.close)
             if self._reader.near is not None:
                 await self._reader.near.release()
 

@@ -69,11 +69,11 @@ GENERATION_MARGIN_MS = 3_600_000  # A generation outlives its results by one or 
 MAX_RESULT_BYTES = MAX_VALUE_BYTES
 MAX_AWAITED_CLAIMS = 2  # A caller runs the function itself once this many have left no result.
 MAX_TIMED_CLAIMS = 1_000
-CANCEL_TIMEOUT_S = 1.0  # How long closing a client waits for the runs that it has canceled.
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
 T = TypeVar("T")
 _Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
+Close = Callable[[], Awaitable[None]]
 Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
 
@@ -135,6 +135,8 @@ class Computations:
         self._first_seen_s = lru_cache(MAX_TIMED_CLAIMS)(lambda _token, _reruns: now_s())
         self._runs: set[_Run] = set()
         self._caller_count = 0
+        # Closes the client again after the last run. None unless it was closed during a run.
+        self._close_client: Close | None = None
         # By cache key: the write of a claim that is in flight, and the state of its later callers.
         self._acquisitions: dict[str, tuple[asyncio.Task[_Run | None], _Computation]] = {}
         self._unsent_reads: dict[str, asyncio.Task[Any]] = {}  # By cache key.
@@ -159,12 +161,9 @@ class Computations:
             self._caller_count -= 1
         return await compute()
 
-    async def close(self) -> None:
-        """Stop probing. If no caller is left, cancel the runs, which would reconnect the client."""
-        if self._runs and not self._caller_count:
-            for run in self._runs:
-                run.cancel()
-            await asyncio.wait(self._runs, timeout=CANCEL_TIMEOUT_S)
+    async def close(self, close_client: Close | None) -> None:
+        """Stop probing. Runs continue and reconnect, so the last one calls `close_client`."""
+        self._close_client = close_client if self._runs else None
         await self.breaker.reset()
 
     async def _wait_or_run(self, call: _Call) -> bytes | _Run:
@@ -332,15 +331,22 @@ class Computations:
     ) -> _Run:
         """Start a run for the callers of `served`. It continues if they are canceled."""
 
+        async def run_and_close() -> bytes:
+            try:
+                return await _run(call, writer, is_first_run=is_first_run)
+            finally:
+                self._runs.discard(run)
+                if self._close_client is not None and not self._runs:
+                    await self._close_client()
+
         def finish(run: _Run) -> None:
-            self._runs.discard(run)
             consume_exception(run)
             for computation in served:
                 set_result_if_pending(computation.finished_run, run)
 
         for computation in served:
             computation.overdue_s = now_s() + _rerun_delay_s(call, writer.claim)
-        run = asyncio.create_task(_run(call, writer, is_first_run=is_first_run))
+        run = asyncio.Task(run_and_close())
         self._runs.add(run)
         run.add_done_callback(finish)
         return run

@@ -25,7 +25,7 @@ from mesi_cache.memoize.cached_function import (
 )
 from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
-from mesi_cache.memoize.computations import Computations, WatchableCache
+from mesi_cache.memoize.computations import Close, Computations, WatchableCache
 from mesi_cache.memoize.methods import MemoizedMethod
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import Duration, ttl_to_ms
@@ -110,10 +110,10 @@ class Shared:
             self._by_loop[loop] = Computations(cache, self._backlog_moved_s)
         return self._by_loop[loop]
 
-    async def stop_probing(self) -> None:
-        """Stop the background work: the probes of an outage, and the runs that have no caller."""
+    async def stop_probing(self, close_client: Close | None = None) -> None:
+        """Stop the probes of an outage. See `Computations.close` for the argument."""
         if (computations := self._by_loop.get(asyncio.get_running_loop())) is not None:
-            await computations.close()
+            await computations.close(close_client)
 
 
 class Memoizer(ABC):
@@ -171,7 +171,7 @@ class Memoizer(ABC):
         calls or a blocked event loop does not count as an outage, but can delay the detection of
         one until the client's `timeout`.
 
-        A run continues if its caller is canceled, until the client is closed. If it has not ended
+        A run continues if its caller is canceled or its client is closed. If it has not ended
         after `rerun_after`, one waiting caller in the whole cluster starts another run and logs a
         warning. Each further run waits twice as long, so by default runs start after 30 s, 90 s,
         210 s and so on. A caller starts at most one run. The first result is cached and returned to

@@ -245,14 +245,34 @@ def test_renewal_is_restarted_after_an_error(run, monkeypatch):
     run(script)
 
 
-def test_close_cancels_a_run_that_has_no_caller(run):
+def test_run_of_a_closed_client_is_cached(run):
     async def script(cluster):
-        source = Source(HANG, 0)
-        async with cluster.client() as cache:
-            await call_briefly(cache.memoize(prefix="f")(source.load))
-        assert await call_all(source.clients(cluster, 1)) == [2]
-        assert source.now_s() == about(1)
+        source, results = Source(3.5), []
+        for _ in range(4):
+            async with cluster.client() as cache:
+                results.append(await call_briefly(cache.memoize(prefix="f")(source.load)))
+        assert results == [None, None, None, 1]
 
+    run(script)
+
+
+@pytest.mark.parametrize("duration_s", [3, HANG])
+def test_last_run_closes_the_connections_of_a_closed_client(run, duration_s):
+    async def script(cluster):
+        connections = set(cluster.loop.net.connections)
+        async with cluster.client() as cache:
+            function = cache.memoize(prefix="f")(sleep_in_task)
+            await call_briefly(function)
+        await asyncio.sleep(5)
+        tasks[0].cancel()  # As `asyncio.run` does at its end.
+        await asyncio.sleep(1)
+        assert set(cluster.loop.net.connections) <= connections
+
+    async def sleep_in_task():
+        tasks.append(asyncio.current_task())
+        await asyncio.sleep(duration_s)
+
+    tasks = []
     run(script)
 
 
