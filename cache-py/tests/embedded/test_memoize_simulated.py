@@ -105,6 +105,15 @@ def test_results_are_linearizable_without_faults(workers: Workers, tmp_path: Pat
             world = World(workers, loop, Random(seed), tmp_path / str(seed), faults=False)
             source, rng = Source(world), world.rng
 
+            async def invalidate(load: Any, key: str) -> None:
+                try:
+                    await load.invalidate(key)
+                except CacheUnavailable as error:
+                    # The slowest network causes outages even without a fault. The source has
+                    # already changed, so a miss can return the new value despite this failure.
+                    error.definite = False
+                    raise
+
             async def client(cache: CacheNode, name: str) -> None:
                 load = source.memoized(cache)
                 await asyncio.sleep(1)  # Wait for the nodes to connect.
@@ -113,7 +122,7 @@ def test_results_are_linearizable_without_faults(workers: Workers, tmp_path: Pat
                     if rng.random() < 0.1:
                         source.newest[key] += 1
                         operation = history.invoke(name, "write", key, source.newest[key])
-                        await record_call(world, history, operation, load.invalidate(key))
+                        await record_call(world, history, operation, invalidate(load, key))
                     else:
                         operation = history.invoke(name, "read", key)
                         try:
