@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import msgspec
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from mesi_cache.core.records import Cas
 from mesi_cache.errors import CacheUnavailable
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.vendor.nodekit.system.tasks import start_restarting
 
 CLAIM_TTL_S = 5.0
 RELEASED_TTL_S = 1.0  # Long enough for the waiting callers to read that the run has failed.
@@ -81,11 +82,25 @@ class ClaimWriter:
         """Store the claim, and return whether this caller was the first to change the key."""
         return await self._compare_and_set(_encode(self.claim), CLAIM_TTL_S)
 
-    async def keep_alive(self) -> None:
-        """Renew the claim until it is lost."""
+    async def renew_during(self, work: Callable[[], Awaitable[bytes]]) -> bytes:
+        """Return the result of `work`, and renew the claim meanwhile."""
+
+        def start_renewing() -> None:
+            nonlocal renewal
+            renewal = start_restarting("renew the claim of a memoized call", self._keep_alive)
+
+        # Most runs end before the first renewal, and a timer costs much less than a canceled task.
+        renewal: asyncio.TimerHandle | asyncio.Task[None]
+        renewal = asyncio.get_running_loop().call_later(CLAIM_TTL_S / 3, start_renewing)
+        try:
+            return await work()
+        finally:
+            renewal.cancel()
+
+    async def _keep_alive(self) -> None:
         while self.claim.pending:
-            await asyncio.sleep(CLAIM_TTL_S / 3)
             await self._update(lambda: (self._encode_claim(), CLAIM_TTL_S))
+            await asyncio.sleep(CLAIM_TTL_S / 3)
 
     async def store(self, result: bytes, ttl_s: float) -> None:
         """Replace the claim with a result, unless the claim is lost."""

@@ -61,7 +61,7 @@ from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.claims import Claim, ClaimWriter, now_s, parse_claim
 from mesi_cache.validation import MAX_TTL_S
-from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending, start_restarting
+from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +70,7 @@ MAX_RESULT_BYTES = MAX_VALUE_BYTES
 MAX_AWAITED_CLAIMS = 2  # A caller runs the function itself once this many have left no result.
 MAX_TIMED_CLAIMS = 1_000
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
+MAX_RERUN_CHECKS_PER_S = 500  # How often all callers together look for the result of a rerun.
 
 T = TypeVar("T")
 _Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
@@ -189,7 +190,7 @@ class Computations:
                 known_failures = claim.failures  # This client is already running the function.
                 await asyncio.wait(
                     [each.finished_run for each in awaited],
-                    timeout=RECHECK_INTERVAL_S if claim.reruns else remaining_s,
+                    timeout=self._rerun_check_s() if claim.reruns else remaining_s,
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 continue
@@ -237,14 +238,18 @@ class Computations:
     async def _wait_for_own_run(self, call: _Call, claim: Claim, run: _Run) -> bytes | _Run:
         """Return `run` once it has ended, or the result that another run has stored before that."""
         # No other run is expected before the first one is overdue.
-        timeout_s = RECHECK_INTERVAL_S if claim.pending else call.function.rerun_after_s
+        timeout_s = self._rerun_check_s() if claim.pending else call.function.rerun_after_s
         while not (await asyncio.wait((run,), timeout=timeout_s))[0]:
-            timeout_s = RECHECK_INTERVAL_S
+            timeout_s = self._rerun_check_s()
             with suppress(CacheUnavailable):
                 claim, found = await self._read(call)
                 if found and claim.pending is None:
                     return found.value
         return run
+
+    def _rerun_check_s(self) -> float:
+        """Return the interval at which a caller of a local run polls for another run's result."""
+        return max(RECHECK_INTERVAL_S, self._caller_count / MAX_RERUN_CHECKS_PER_S)
 
     def _computation_of(self, claim: Claim) -> _Computation:
         """Return the computation for a claim that has just been read or written."""
@@ -354,15 +359,12 @@ class Computations:
 
 async def _run(call: _Call, writer: ClaimWriter, *, is_first_run: bool) -> bytes:
     """Run the function, renew the claim until it returns, and store its result."""
-    renewal = start_restarting("renew the claim of a memoized call", writer.keep_alive)
     try:
-        result = await call.compute()
+        result = await writer.renew_during(call.compute)
     except BaseException as error:
-        renewal.cancel()
         is_interrupted = isinstance(error, ComputationAbandonedError | asyncio.CancelledError)
         await writer.give_up(is_first_run=is_first_run, has_failed=not is_interrupted)
         raise
-    renewal.cancel()
     stored = b'{"generation":%s,%s' % (msgspec.json.encode(writer.claim.generation), result[1:])
     reason = f"{len(stored)} bytes exceed the fixed limit of {MAX_RESULT_BYTES}"
     if len(stored) <= MAX_RESULT_BYTES:

@@ -13,7 +13,9 @@ import pytest
 
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache import CacheClient, blocking
+from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.claims import CLAIM_TTL_S, ClaimWriter
+from mesi_cache.memoize.computations import MAX_RERUN_CHECKS_PER_S
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -96,6 +98,25 @@ def test_first_result_serves_the_callers_of_hung_runs(run, client_count, option)
         assert await call_all(functions * 4) == [3] * 4 * client_count
         assert [*source.starts_s, source.now_s()] == about([0, 2, 6, 7])
 
+    run(script)
+
+
+def test_callers_of_many_hung_runs_share_a_polling_budget(run, monkeypatch):
+    read, keys = CircuitBreaker.read, []
+
+    async def record_read(breaker, key):
+        keys.append(key)
+        return await read(breaker, key)
+
+    async def script(cluster):
+        @cluster.client().memoize(prefix="f", rerun_after=1)
+        async def load(_number):
+            await asyncio.sleep(3)
+
+        await asyncio.gather(*map(load, range(200)))
+        assert 200 < sum(key.startswith("f:") for key in keys) <= 200 + 3 * MAX_RERUN_CHECKS_PER_S
+
+    monkeypatch.setattr(CircuitBreaker, "read", record_read)
     run(script)
 
 
