@@ -22,6 +22,7 @@ from mesi_cache.core.records import Delete, Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 from mesi_cache.errors import CacheUnavailable
 from mesi_cache.memoize import Cache, Memoizer, Shared
+from mesi_cache.memoize.computations import RECHECK_INTERVAL_S
 from mesi_cache.operations import (
     CacheOperations,
     ClearProgress,
@@ -132,9 +133,11 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
 
     async def close(self) -> None:
         """Give up all copies and connections. The client reconnects if it is used again."""
+        cache = self._memoize_cache
+        cache.memoized.computations(cache).close_idle = cache.close_idle
         async with AsyncExitStack() as steps:  # These run in reverse, even after a cancellation.
             steps.push_async_callback(self._cluster.group.close)
-            steps.push_async_callback(self._memoize_cache.memoized.stop_probing, self.close)
+            steps.push_async_callback(cache.memoized.stop_probing)
             if self._reader.near is not None:
                 await self._reader.near.release()
 
@@ -214,6 +217,15 @@ class _MemoizeCache:
         self.memoized = Shared(lambda: max(node.dequeued_s for node in cluster.group.nodes))
         self._cluster = cluster
         self._reader = reader
+
+    async def close_idle(self) -> None:
+        """Close idle connections. Unlike `close`, this fails no call of a client that is reused."""
+        await asyncio.sleep(0)  # The latest response may have scheduled a refresh.
+        # Several event loops can share the router, so it cannot have an `asyncio.Event`.
+        while self._cluster.router.is_refreshing:  # noqa: ASYNC110
+            await asyncio.sleep(RECHECK_INTERVAL_S)
+        for node in self._cluster.group.nodes:
+            self._cluster.group.transport.close_idle(node)
 
     def held(self, key: str) -> Found | None:
         return self._reader.peek(key)

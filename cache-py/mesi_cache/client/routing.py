@@ -56,6 +56,7 @@ class HomeRouter:
 
     Attributes:
         refresh_at_s: When the member list should be fetched again, on the transport's clock.
+        is_refreshing: Whether a request for the member list is in flight.
         can_cancel: Whether the cluster had backups at the last refresh. `POST /cancel` needs them.
     """
 
@@ -66,6 +67,7 @@ class HomeRouter:
         self._urls: dict[str, str] = {}  # Member name -> URL at which this client reaches it.
         self._avoid_until_s: dict[str, float] = {}  # By URL.
         self.refresh_at_s = -math.inf
+        self.is_refreshing = False
         self.can_cancel = False
         self._is_enabled = is_enabled
 
@@ -123,6 +125,7 @@ class HomeRouter:
             self._group.transport.spawn(self._refresh())
 
     async def _refresh(self) -> None:
+        self.is_refreshing = True
         try:
             response = await self._get("/members", None)
             member_list = _decode_members(response.body)
@@ -131,6 +134,8 @@ class HomeRouter:
         except (NodeError, msgspec.MsgspecError, UnicodeError) as error:
             log.debug("cannot fetch the member list: %s", error)
             return
+        finally:
+            self.is_refreshing = False
         names = sorted(member.name for member in members if member.serving)
         if names and (self._placement is None or self._placement.members != names):
             self._placement = Placement(names)

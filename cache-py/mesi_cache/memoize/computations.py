@@ -74,7 +74,6 @@ MAX_RERUN_CHECKS_PER_S = 500  # How often all callers together look for the resu
 
 T = TypeVar("T")
 _Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
-Close = Callable[[], Awaitable[None]]
 Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
 
@@ -136,8 +135,9 @@ class Computations:
         self._first_seen_s = lru_cache(MAX_TIMED_CLAIMS)(lambda _token, _reruns: now_s())
         self._runs: set[_Run] = set()
         self._caller_count = 0
-        # Closes the client again after the last run. None unless it was closed during a run.
-        self._close_client: Close | None = None
+        # Runs outlive `close` and reconnect, so the last one calls this to close the connections.
+        # None unless the client was closed after the latest call of `result`.
+        self.close_idle: Callable[[], Awaitable[None]] | None = None
         # By cache key: the write of a claim that is in flight, and the state of its later callers.
         self._acquisitions: dict[str, tuple[asyncio.Task[_Run | None], _Computation]] = {}
         self._unsent_reads: dict[str, asyncio.Task[Any]] = {}  # By cache key.
@@ -149,6 +149,7 @@ class Computations:
 
         `unusable` is a stored result that the caller could not decode. It is replaced.
         """
+        self.close_idle = None
         self._caller_count += 1
         try:
             while True:
@@ -161,11 +162,6 @@ class Computations:
         finally:
             self._caller_count -= 1
         return await compute()
-
-    async def close(self, close_client: Close | None) -> None:
-        """Stop probing. Runs continue and reconnect, so the last one calls `close_client`."""
-        self._close_client = close_client if self._runs else None
-        await self.breaker.reset()
 
     async def _wait_or_run(self, call: _Call) -> bytes | _Run:
         """Return the cached result, or a run of this client that has ended."""
@@ -341,8 +337,8 @@ class Computations:
                 return await _run(call, writer, is_first_run=is_first_run)
             finally:
                 self._runs.discard(run)
-                if self._close_client is not None and not self._runs:
-                    await self._close_client()
+                if self.close_idle is not None and not self._runs:
+                    await self.close_idle()
 
         def finish(run: _Run) -> None:
             consume_exception(run)

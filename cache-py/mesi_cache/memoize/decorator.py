@@ -25,7 +25,7 @@ from mesi_cache.memoize.cached_function import (
 )
 from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
-from mesi_cache.memoize.computations import Close, Computations, WatchableCache
+from mesi_cache.memoize.computations import Computations, WatchableCache
 from mesi_cache.memoize.methods import MemoizedMethod
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import Duration, ttl_to_ms
@@ -110,10 +110,10 @@ class Shared:
             self._by_loop[loop] = Computations(cache, self._backlog_moved_s)
         return self._by_loop[loop]
 
-    async def stop_probing(self, close_client: Close | None = None) -> None:
-        """Stop the probes of an outage. See `Computations.close` for the argument."""
+    async def stop_probing(self) -> None:
+        """Stop the background requests that check whether an outage has ended."""
         if (computations := self._by_loop.get(asyncio.get_running_loop())) is not None:
-            await computations.close(close_client)
+            await computations.breaker.reset()
 
 
 class Memoizer(ABC):

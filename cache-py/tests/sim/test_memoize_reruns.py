@@ -297,6 +297,51 @@ def test_last_run_closes_the_connections_of_a_closed_client(run, duration_s):
     run(script)
 
 
+def test_last_run_keeps_the_copies_of_a_reused_client(run):
+    async def script(cluster):
+        async with cluster.client(capacity=10) as cache:
+            await call_briefly(cache.memoize(prefix="f")(Source(3).load))
+        async with cache:
+            await cache.set("key", 1)
+            for _ in range(5):
+                await cache.get("key")
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(3)
+            assert cache._reader.peek("key") is not None
+
+    run(script)
+
+
+def test_last_run_fails_no_read_of_a_reused_client(run):
+    async def script(cluster):
+        may_return = asyncio.Event()
+
+        async def load():
+            await may_return.wait()
+
+        async with cluster.client(miss_on_outage=True) as cache:
+            await cache.set("key", 1)
+            await call_briefly(cache.memoize(prefix="f")(load))
+        async with cache:
+            may_return.set()
+            assert set(await asyncio.gather(*(cache.get("key") for _ in range(2000)))) == {1}
+
+    run(script)
+
+
+def test_last_run_keeps_the_connections_of_a_client_with_a_later_memoized_call(run):
+    async def script(cluster):
+        connections = set(cluster.loop.net.connections)
+        async with cluster.client() as cache:
+            function = cache.memoize(prefix="f")(Source(3).load)
+            await call_briefly(function)
+        assert await function() == 1
+        await asyncio.sleep(1)
+        assert set(cluster.loop.net.connections) - connections
+
+    run(script)
+
+
 @pytest.mark.parametrize("value", [0, -1, math.nan, "5"])
 def test_invalid_option_is_rejected(value):
     with pytest.raises((TypeError, ValueError), match="rerun_after"):
