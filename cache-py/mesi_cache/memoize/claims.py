@@ -84,13 +84,13 @@ class ClaimWriter:
 
     async def renew_during(self, work: Callable[[], Awaitable[bytes]]) -> bytes:
         """Return the result of `work`, and renew the claim meanwhile."""
+        renewal: asyncio.TimerHandle | asyncio.Task[None]
 
         def start_renewing() -> None:
             nonlocal renewal
             renewal = start_restarting("renew the claim of a memoized call", self._keep_alive)
 
         # Most runs end before the first renewal, and a timer costs much less than a canceled task.
-        renewal: asyncio.TimerHandle | asyncio.Task[None]
         renewal = asyncio.get_running_loop().call_later(CLAIM_TTL_S / 3, start_renewing)
         try:
             return await work()
