@@ -89,7 +89,7 @@ def test_no_stale_result_after_invalidation(
 
         workers.run(main, seed)
 
-    for seed in seeds(4):
+    for seed in seeds(8):
         run_seed(seed)
         shutil.rmtree(tmp_path / str(seed))
     assert coverage["read"] > coverage["computed"] > 0
