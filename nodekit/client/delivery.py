@@ -16,7 +16,7 @@ from .failover.machine import Failover
 from .failover.waits import PING_INTERVAL_S
 from .messages import Response
 from .monitor import NodeMonitor
-from .nodes import FORWARD_HEADER
+from .nodes import FORWARD_HEADER, Node
 from .review import Redirect, Retry, Verdict, WrongService, translate_proxy_error
 from .settings import Settings
 from .transport.transport import Exchange, Transport
@@ -28,7 +28,7 @@ class Delivery:
     """A loop that reports finished attempts to a `Failover`, and carries out its effects.
 
     `keeps_token` is for a service that recognizes a retry only if it has the same token. The token
-    then changes only while no other attempt is in flight or may have taken effect.
+    then changes only while no attempt may have taken effect.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Delivery:
         keeps_token: bool = False,
     ) -> None:
         self._keeps_token = keeps_token
-        self._latest_token = first_attempt.token
+        self._token = first_attempt.token  # With `keeps_token`, that of all attempts in flight.
         self._request = first_attempt.request
         self._check_canceled = limits.check_canceled
         self._settings = settings
@@ -76,6 +76,7 @@ class Delivery:
             for attempt in machine.race.attempts:
                 attempt.close()
             self._carry_out()
+            self._request.token = None  # The caller may send the request again after a login.
         if winner.response is not None:
             winner.response.definite = machine.is_definite
         return winner
@@ -137,6 +138,14 @@ class Delivery:
             self._check_canceled()
         await self._transport.wait((), duration_s)
 
+    def _select_token(self, node: Node) -> str | None:
+        """Return the next attempt's token, and close the unsent attempts if it is a new one."""
+        if (token := node.token.get()) != self._token and self._machine.is_definite:
+            self._token = token
+            self._machine.abandon_attempts(self._transport.now())
+            self._carry_out()
+        return self._token
+
     def _carry_out(self) -> None:
         pending, self._machine.effects = self._machine.effects, []
         for effect in pending:
@@ -147,13 +156,8 @@ class Delivery:
         match effect:
             case effects.Start(node, forward, beside):
                 headers = FORWARD_HEADER if forward else b""
-                machine, request = self._machine, self._request
-                may_repeat_effect = machine.race.attempts or not machine.failures.is_definite
-                is_bound = self._keeps_token and may_repeat_effect
-                request.token = self._latest_token if is_bound else None
-                attempt = transport.start(node, request, headers, beside)
-                self._latest_token = attempt.token
-                machine.on_started(attempt)
+                self._request.token = self._select_token(node) if self._keeps_token else None
+                self._machine.on_started(transport.start(node, self._request, headers, beside))
             case effects.Close(attempt):
                 attempt.close()
             case effects.CloseIdle(node):
