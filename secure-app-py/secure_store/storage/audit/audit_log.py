@@ -49,6 +49,7 @@ from secure_store.storage.audit.audit_files import (
 from secure_store.storage.audit.audit_worker import ChainEnd, FlushUrgency, SinkWorker
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
+from secure_store.vendor.nodekit.system.files import create_directory, write_durably
 
 log = logging.getLogger("secure_store.storage.audit_log")
 
@@ -144,10 +145,14 @@ class AuditLog:
             except OSError as e:
                 sink.record_failure(e)
         # A sink that cannot be written may still be the one that has the most entries.
-        longest = max(tails, key=lambda sink: tails[sink].seq, default=sinks[0])
+        longest = max(
+            tails, key=lambda sink: (tails[sink].seq, tails[sink].is_chain_valid), default=sinks[0]
+        )
         for sink, tail in tails.items():
             self.has_broken_chain = self.has_broken_chain or not tail.is_chain_valid
             try:
+                if tail.mac != tails[longest].mac:
+                    _prepare_to_continue(sink.path, tail, longest.path)
                 if tail.torn_line:
                     remove_torn_line(sink.path, tail.torn_line)
                     self.torn_bytes += len(tail.torn_line)
@@ -499,6 +504,21 @@ def _read_own_tail(path: Path, key: bytes) -> LogTail:
             extra={"event": "audit_set_aside"},
         )
     return read_tail(path, key)
+
+
+def _prepare_to_continue(path: Path, tail: LogTail, source: Path) -> None:
+    """Make sure that a sink will pass verification after receiving the later entries of `source`.
+
+    Raises:
+        OSError: The two have diverged. A crash can leave the last entries in only one sink. If that
+            sink is unreadable at the next start, the other one uses their sequence numbers again.
+    """
+    for line, _ in islice(entries_after(source, tail.seq - 1), 1):
+        if line.seq == tail.seq and bytes.fromhex(line.mac) != tail.mac:
+            raise OSError(f"entry {tail.seq} differs in {source}; move {path.name}* elsewhere")
+    if not tail.seq and (marker := start_marker_path(source)).exists():
+        create_directory(path.parent)
+        write_durably(start_marker_path(path), marker.read_bytes())
 
 
 def _resolve_waiters(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -> None:

@@ -14,8 +14,10 @@ from unittest import mock
 import pytest
 
 from secure_store.config import ConfigError
+from secure_store.core.audit import VerifyCode, verify
 from secure_store.storage.audit import audit_files, audit_worker
-from secure_store.storage.audit.audit_files import read_entries
+from secure_store.storage.audit.audit_archive import archive, read_start_marker
+from secure_store.storage.audit.audit_files import raw_lines, read_entries, segment_path
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.integrity.rollback import read_audited_records
 from secure_store.storage.keyring import Keyring
@@ -42,8 +44,13 @@ def running(keyring: Keyring, *paths: Path) -> Iterator[AuditLog]:
         log.stop()
 
 
-def append(log: AuditLog) -> asyncio.Future[None] | None:
-    return log.append("x", addr="", outcome="", request_id="", status=0, who="", urgent=True)
+def append(log: AuditLog, action: str = "x") -> asyncio.Future[None] | None:
+    return log.append(action, addr="", outcome="", request_id="", status=0, who="", urgent=True)
+
+
+def is_intact(keyring: Keyring, path: Path) -> bool:
+    result = verify(raw_lines(path), keyring.audit_mac_key, (), read_start_marker(path))
+    return result.code is VerifyCode.OK
 
 
 def full_disk(path: Path):
@@ -123,3 +130,39 @@ def test_start_without_a_working_copy_names_each_file(keyring, paths) -> None:
     with pytest.raises(ConfigError) as raised, running(keyring, *paths):
         pass
     assert all(f"audit file {path}: " in str(raised.value) for path in paths)
+
+
+@pytest.mark.parametrize("later_count", [1, 2, 3])
+async def test_diverged_copy_stays_unchanged(keyring, paths, later_count) -> None:
+    with running(keyring, *paths) as log:
+        await append(log)
+    with running(keyring, paths[0]) as log:  # As if a crash had kept these from the other copy.
+        for _ in range(2):
+            await append(log)
+    with unreadable(paths[0]), running(keyring, *paths) as log:
+        for _ in range(later_count):
+            await append(log, "later")
+    diverged = paths[0] if later_count > 2 else paths[1]
+    content = diverged.read_bytes()
+    with running(keyring, *paths) as log:
+        await append(log)
+        (warning,) = log.readiness_warnings()
+        assert f"{diverged}: entry" in warning
+    assert diverged.read_bytes() == content
+    assert all(is_intact(keyring, path) for path in paths)
+    diverged.unlink()
+    with running(keyring, *paths) as log:
+        assert not log.readiness_warnings()
+    assert paths[0].read_bytes() == paths[1].read_bytes()
+
+
+async def test_new_copy_of_an_archived_log_is_intact(keyring, paths, tmp_path) -> None:
+    with running(keyring, paths[0]) as log:
+        await append(log)
+    paths[0].rename(segment_path(paths[0], 1))
+    with running(keyring, paths[0]) as log:
+        await append(log)
+    assert archive(paths[0], tmp_path / "away", keyring.audit_mac_key, up_to_seq=9, reason="")
+    with running(keyring, *paths) as log:
+        await append(log)
+    assert all(is_intact(keyring, path) for path in paths)
