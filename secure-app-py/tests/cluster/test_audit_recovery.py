@@ -46,8 +46,20 @@ async def test_backup_verifies_the_log_of_a_lost_directory(tmp_path: Path) -> No
     assert run_command(tmp_path, "restore", "--id=nodeA", "--from=backup", key).returncode == 0
     verify = "audit", "verify", "--audit_file=audit/audit.log", key
     result = run_command(tmp_path, *verify, "--id=nodeA")
-    assert (result.returncode, "other keys" in result.stderr) == (2, True)
+    assert (result.returncode, "other keys" in result.stdout) == (17, True)
     assert run_command(tmp_path, *verify, "--backup=backup").stdout.startswith("ok: ")
     log = tmp_path / "audit/audit.log"
     log.write_bytes(log.read_bytes().replace(b"nodeA", b"nodeX", 1))
     assert run_command(tmp_path, *verify, "--backup=backup").returncode == 10
+
+
+async def test_edit_of_every_entry_has_an_exit_code_of_tampering(tmp_path: Path) -> None:
+    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
+        assert (await set_value(admin, "k", 1)).status == 200
+        assert await cluster.terminate_all() == [0, 0]
+    log = tmp_path / "data/nodeA/audit/audit.log"
+    log.write_bytes(log.read_bytes().replace(b"nodeA", b"nodeX"))
+    verify = "audit", "verify", "--id=nodeA"
+    assert run_command(tmp_path, *verify).returncode == 10
+    result = run_command(tmp_path, *verify, f"--audit_file={log}")
+    assert (result.returncode, "forged" in result.stdout) == (17, True)

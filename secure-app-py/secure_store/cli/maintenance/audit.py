@@ -38,6 +38,8 @@ from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.config.tls import client_context
 
+_FOREIGN_EXIT_CODE = 17  # Follows the codes of `VerifyCode`, because it can mean tampering too.
+
 _AUDIT_HELP = """Verify or archive an audit log.
 
 A node reports `audit_lost` if its log is deleted, truncated or renamed. SIGHUP makes it check
@@ -110,8 +112,8 @@ def verify_log(
     """Verify the HMAC chain and compare it with the peer's anchors.
 
     Exit codes: 0 intact, 10 entry edited, 11 entry deleted, 12 entries reordered, 13 log truncated,
-    14 log rewritten, 15 log forked, 16 last line incomplete. The code is 2 if the log cannot be
-    verified, for example because it was written with other keys.
+    14 log rewritten, 15 log forked, 16 last line incomplete, 17 log forged or written with other
+    keys. Only a verification with those keys can rule out a forgery.
 
     A node that logs "was written with the keys of another data directory" has moved an old log into
     damaged-N. To verify that log, pass the moved file as --audit_file, and either the old directory
@@ -126,13 +128,16 @@ def verify_log(
     size = sum(segment.stat().st_size for segment in segments(log_path))
     lines = progress.track("Verifying", raw_lines(log_path), size, len)
     result = verify(lines, keyring.audit_mac_key, anchors, start)
-    # Anchors are signed with the same keyring, so with them a log of other keys is a replaced log.
-    if not (result.entries or anchors) and read_tail(log_path, keyring.audit_mac_key).is_foreign:
-        raise ConfigError(
-            f"cannot verify {log_path}: it was written with other keys. A node has new audit keys "
-            "after a restore or on a new disk, so pass an earlier backup of it as --backup, or its "
-            "earlier directory as --data_dir. If its keys have not changed, the log is forged"
+    # Other keys cannot explain a failure of the log next to the keyring, or of one with anchors,
+    # which are signed with that keyring.
+    may_be_foreign = (audit_file or backup) and not (result.entries or anchors)
+    if may_be_foreign and read_tail(log_path, keyring.audit_mac_key).is_foreign:
+        echo(
+            f"foreign: {log_path} is forged, or was written with other keys. A node has new audit "
+            "keys after a restore or on a new disk. In that case, pass an earlier backup of it as "
+            "--backup, or its earlier directory as --data_dir."
         )
+        return _FOREIGN_EXIT_CODE
     if result.code is VerifyCode.OK:
         count = result.entries + 1 - result.first if result.entries else 0
         summary = f"ok: {count} entries"
