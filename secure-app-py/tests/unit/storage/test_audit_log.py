@@ -13,6 +13,7 @@ import hashlib
 import os
 import stat
 import sys
+import shutil
 import threading
 from pathlib import Path
 from unittest import mock
@@ -699,6 +700,14 @@ async def test_emptied_archive_repeats_no_name(keyring, tmp_path, is_number_stor
     assert (result.code, result.entries) == (VerifyCode.OK, start - 1)
     numbers = audit_files.segment_numbers(offsite / "audit.log")
     assert (numbers == list(range(1, len(numbers) + 1))) == is_number_stored
+
+
+async def test_stored_segment_number_is_readable(keyring, tmp_path) -> None:
+    shutil.copy(Path(__file__).parents[2] / "fixtures" / "audit.log.archived", tmp_path)
+    path, directory = tmp_path / "audit.log", tmp_path / "away"
+    await fill_segments(keyring, path)
+    archive(path, directory, keyring.audit_mac_key, up_to_seq=99, reason="")
+    assert segments(directory / "audit.log")[0].name == "audit.log.000042"
 
 
 async def test_archive_of_another_log_is_refused(keyring, tmp_path) -> None:
