@@ -11,9 +11,9 @@ import asyncio
 import errno
 import hashlib
 import os
+import shutil
 import stat
 import sys
-import shutil
 import threading
 from pathlib import Path
 from unittest import mock
