@@ -50,6 +50,9 @@ The following rules hold for the clients of all services, in addition to those i
 * A token function is first called when the client is created, and later in a new thread each time.
   A request waits for it for at most 20 ms, unless a node has rejected the previous token. If a call
   takes more than 5 s, another one may start beside it.
+* The function must therefore not use an object that belongs to one thread, such as a `sqlite3`
+  connection. It may still be running when the program forks, so a lock that it takes can stay
+  acquired in the child.
 * The client removes surrounding whitespace from the function's result.
 * If the function raises an exception or returns an empty string, or if a file becomes invalid, the
   client logs that and keeps the previous credential.

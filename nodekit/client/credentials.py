@@ -63,6 +63,7 @@ class BearerToken:
 
     def __init__(self, source: Token | None = None) -> None:
         self._started_count = 0  # The number of the latest call in a thread.
+        self._generation = forking.generation()  # Of the process in which that call started.
         self._calling_threads: set[int] = set()
         self._has_warned = False
         self.set(source)
@@ -119,6 +120,10 @@ class BearerToken:
 
     def _start_call(self, interval_s: float) -> None:
         """Call the function in a thread, unless a call is running or began within `interval_s`."""
+        if self._generation != (generation := forking.generation()):
+            # A forked child lacks its parent's threads, so their calls would never end.
+            self._generation, self._finished_count = generation, self._started_count
+            self._calling_threads.clear()  # The child's threads may get the same IDs.
         if running_count := self._started_count - self._finished_count:
             interval_s = HUNG_CALL_S * 2 ** (running_count - 1)
         if time.monotonic() - self._started_s < interval_s:

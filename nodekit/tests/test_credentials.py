@@ -7,6 +7,7 @@ import os
 import threading
 from contextvars import ContextVar
 from itertools import count
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from nodekit.client import credentials
 from nodekit.client.credentials import BearerToken, CaFile, follow_token_file
 from nodekit.client.failover import Limits
 from nodekit.client.group import NodeGroup
+from nodekit.client.runtime import forking
 from nodekit.client.settings import read_settings
 from nodekit.client.transport.socket_transport import SocketTransport, run_inline
 from nodekit.tests.test_tls import make_certificate, save_pem
@@ -90,6 +92,21 @@ def test_hung_call_is_overtaken_and_its_result_is_discarded(function, monkeypatc
     function.released.set()
     function.thread.join()
     assert token.get() == "new"
+
+
+def test_forked_child_does_not_wait_for_its_parents_call(function, monkeypatch):
+    token = BearerToken(function)
+    token.get()
+    assert function.is_blocked.wait(30)
+    function.value = "new"
+    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
+    monkeypatch.setattr(forking, "generation", lambda: -1)
+    assert token.get() == "new"
+    function.value = "newer"
+    monkeypatch.setattr(credentials, "TOKEN_CACHE_S", 3600)
+    with mock.patch.object(threading, "get_ident", return_value=function.thread.ident):
+        monkeypatch.setattr(credentials, "start_thread_or_greenlet", lambda call, _: call())
+        assert run_inline(token.compare("new", asyncio.sleep)).is_replaced
 
 
 def test_rejection_waits_for_a_call_that_starts_after_it(function):
