@@ -106,7 +106,8 @@ HEARTBEATS_PER_REPORT = 4
 # TCP retransmissions on a link with a round-trip time of 150 ms.
 MAX_SILENT_INTERVALS = 5
 RECONNECT_BACKOFF_S = (0.02, 0.2)  # The first and the longest delay between attempts.
-# A failed connection is not logged during this period, because the peer may still be starting.
+# A network error is not logged for this long. Each `Cause` has its own period, because a starting
+# peer first refuses connections, and then rejects links until it has opened its data directory.
 STARTUP_GRACE_S = 3.0
 _DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 # The errors with which an attempt to connect can end.
@@ -545,15 +546,15 @@ class PeerLinks(Generic[K, H, M]):
         """Keep a link to one peer open, reconnecting with backoff until canceled."""
         # The empty reason counts as already logged, so errors without a message are not logged.
         logged_reasons = {""}
-        down_since_s, backoff_s = self._loop.time(), RECONNECT_BACKOFF_S[0]
+        first_seen_s: dict[Enum, float] = {}  # For each cause, since the link was last open.
+        backoff_s = RECONNECT_BACKOFF_S[0]
         redial_event = self._redial_events[key]
         while True:
             redial_event.clear()
             url = self.current_urls[key]
             try:
                 await self.run_outgoing_link(key, url)
-                logged_reasons = {""}
-                down_since_s, backoff_s = self._loop.time(), RECONNECT_BACKOFF_S[0]
+                logged_reasons, first_seen_s, backoff_s = {""}, {}, RECONNECT_BACKOFF_S[0]
             except LINK_ERRORS as exc:
                 failure = classify(exc, self._rejections)
                 if isinstance(exc, HandshakeError):
@@ -563,9 +564,9 @@ class PeerLinks(Generic[K, H, M]):
             else:
                 failure = LinkFailure(Cause.LOST, "connection lost")
                 self._log(logging.INFO, "peer_down", url, f"link to {url} is down")
-            self.missing[key] = failure
+            self.missing[key], now_s = failure, self._loop.time()
             may_be_starting = failure.cause in (Cause.LOST, Cause.NOT_RUNNING, Cause.UNREACHABLE)
-            is_recent = self._loop.time() - down_since_s < STARTUP_GRACE_S
+            is_recent = now_s - first_seen_s.setdefault(failure.cause, now_s) < STARTUP_GRACE_S
             is_expected = may_be_starting and (is_recent or self.restart.expects_absence(key))
             if failure.text not in logged_reasons and not is_expected:
                 # Log each reason once, although attempts repeat five times per second.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import logging
 import socket
 import sys
@@ -372,6 +374,25 @@ async def test_missing_peers_are_reported_with_reason(
         )
         assert "TLS handshake failed" in one.links.missing["four"].text
         assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 3
+
+
+@pytest.mark.parametrize(("attempts", "expected"), [(3, []), (5, ["error 3", "error 4"])])
+async def test_each_cause_has_one_grace_period_even_if_its_text_varies(
+    attempts: int, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    links = Peer("one").links
+    errors = [ConnectionRefusedError()] * 10 + [OSError(f"error {n}") for n in range(attempts)]
+    clock, log = mock.Mock(), mock.Mock()
+    clock.time.side_effect = itertools.count()  # Each attempt takes one second.
+    dial = mock.AsyncMock(side_effect=[*errors, asyncio.CancelledError()])
+    monkeypatch.setattr(connections, "RECONNECT_BACKOFF_S", (0, 0))
+    with mock.patch.multiple(links, _loop=clock, _log=log, run_outgoing_link=dial):
+        links.connect({"two": "http://two"})
+        await wait_until(lambda: dial.await_count > len(errors))
+    await links.stop()
+    assert [call.args[3] for call in log.call_args_list] == [
+        f"no link to http://two: {text}" for text in ("connection refused", *expected)
+    ]
 
 
 @pytest.mark.parametrize(
