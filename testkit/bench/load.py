@@ -36,6 +36,7 @@ class Target:
             `call` is then a coroutine function that takes their number and the duration of a turn,
             and returns their samples.
         reconnect: Closes the client, which must be idle, and returns `call` for a new one.
+        prepare: Runs before each turn, outside the measured time. It takes the turn's duration.
     """
 
     cluster: Cluster | None
@@ -43,6 +44,7 @@ class Target:
     blocking: bool = False
     runs_callers: bool = False
     reconnect: Callable[[], Awaitable[Call]] | None = None
+    prepare: Callable[[float], Awaitable[None]] | None = None
 
 
 @asynccontextmanager
@@ -105,11 +107,14 @@ async def measure(target: Target, callers: int, seconds: float, sample: Sample) 
             if now_s >= deadline_s:
                 return
 
+    if target.prepare:
+        await target.prepare(seconds)
     server_start_s = read_cpu_s(target.cluster) if target.cluster else 0
     client_start_s, start_s = time.process_time(), clock()
     deadline_s = start_s + seconds
+    parts: list[Sample] = []
     if target.runs_callers:
-        for part in await call(callers, seconds):
+        for part in (parts := await call(callers, seconds)):
             sample.latencies_s += part.latencies_s
             sample.client_cpu_s += part.client_cpu_s
             sample.server_cpu_s += part.server_cpu_s
@@ -122,7 +127,8 @@ async def measure(target: Target, callers: int, seconds: float, sample: Sample) 
             )
     else:
         await asyncio.gather(*map(run_task, range(callers)))
-    sample.elapsed_s += clock() - start_s
+    # A part's own time excludes the `prepare` of a target in another process.
+    sample.elapsed_s += max((part.elapsed_s for part in parts), default=0) or clock() - start_s
     sample.client_cpu_s += time.process_time() - client_start_s
     if target.cluster:
         sample.server_cpu_s += read_cpu_s(target.cluster) - server_start_s

@@ -43,7 +43,7 @@ RABBITMQ: Final = Peer(
     "RabbitMQ",
     "/usr/lib/rabbitmq/bin/rabbitmq-server",
     "On Debian, run: apt-get install rabbitmq-server",
-    ("aio_pika",),
+    ("aio_pika", "pika"),
 )
 REDIS: Final = Peer(
     "Redis", "redis-server", "On Debian, run: apt-get install redis-server", ("redis",)

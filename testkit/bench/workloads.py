@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import product
 from typing import Any, Final
 
 from testkit.bench.drivers import (
@@ -132,6 +133,23 @@ def _define_queue_workloads() -> Iterator[Workload]:
         )
 
 
+def _define_worker_workloads() -> Iterator[Workload]:
+    for (client, blocking), (job, job_title, job_s) in product(
+        (("asyncio", False), ("blocking", True)),
+        (("empty", "empty job", 0), ("1ms", "1 ms job", 0.001)),
+    ):
+        service = partial(queue.drain, job_s=job_s, blocking=blocking)
+        baseline = partial(rabbitmq.drain, job_s=job_s, blocking=blocking)
+        for loop, loop_title, driver in (
+            ("default", "default", service),
+            ("overlap", "`overlap_acks`", partial(service, overlap_acks=True)),
+        ):
+            name = f"queue-worker-{client}-{job}-{loop}"
+            title = f"Worker, {client}, {job_title}, {loop_title}"
+            # A worker runs its own loop, so like a thread it cannot be called at a fixed rate.
+            yield Workload(name, title, 1, driver, baseline, RABBITMQ, blocking=True)
+
+
 def _define_cache_workloads() -> Iterator[Workload]:
     yield from _define("cache-set", "Cache `set`", cache.set_key, redis.set_key, REDIS)
     yield from _define(
@@ -195,6 +213,7 @@ def _define_overload_workloads() -> Iterator[Workload]:
 WORKLOADS: Final = (
     *_define_lock_workloads(),
     *_define_queue_workloads(),
+    *_define_worker_workloads(),
     *_define_cache_workloads(),
     *_define_store_workloads(),
     *_define_overload_workloads(),

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing
 from typing import Any, Final
 
+from testkit.bench.draining import WORKER_PREFETCH, Turn, draining_target
 from testkit.bench.load import VALUE, Call, Target, connected
 from testkit.bench.servers import Testbed, create_client
 from testkit.cluster import Cluster
 
 PREFETCH: Final = 100  # For each queue.
+MAX_BATCH: Final = 1000
 
 
 def name_queues(count: int) -> list[str]:
@@ -69,3 +71,35 @@ async def produce_and_consume(testbed: Testbed, *, queues: int) -> AsyncIterator
 
     async with testbed.run_service("queue") as cluster, connected(cluster, connect) as target:
         yield target
+
+
+@asynccontextmanager
+async def drain(
+    testbed: Testbed, *, job_s: float, blocking: bool, **options: Any
+) -> AsyncIterator[Target]:
+    """Drain a backlog with the manual's worker loop. `options` are passed to `consume`."""
+    options["prefetch"] = WORKER_PREFETCH
+
+    async def fill(count: int) -> None:
+        for start in range(0, count, MAX_BATCH):
+            await client.produce_many("jobs", [VALUE] * min(MAX_BATCH, count - start))
+
+    async def work(turn: Turn) -> None:
+        async with aclosing(client.consume("jobs", **options)) as messages:
+            async for message in messages:
+                async with message:
+                    turn.run_job()
+                if turn.is_finished:
+                    break
+
+    def work_blocking(turn: Turn) -> None:
+        with closing(blocking_client.consume("jobs", **options)) as messages:
+            for message in messages:
+                with message:
+                    turn.run_job()
+                if turn.is_finished:
+                    break
+
+    async with _connect(testbed) as (cluster, client):
+        with closing(create_client("queue", cluster, blocking=True)) as blocking_client:
+            yield draining_target(cluster, fill, work_blocking if blocking else work, job_s)

@@ -12,6 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from testkit.bench.draining import WORKER_PREFETCH, Turn, draining_target
 from testkit.bench.drivers.queue import PREFETCH, name_queues
 from testkit.bench.load import VALUE, Target
 from testkit.bench.peers import RABBITMQ
@@ -91,7 +92,7 @@ async def _run_servers(testbed: Testbed) -> AsyncIterator[Cluster]:
 
 @asynccontextmanager
 async def _connect(
-    testbed: Testbed, names: list[str]
+    testbed: Testbed, names: list[str], prefetch: int = PREFETCH
 ) -> AsyncIterator[tuple[Cluster, list[Any], Callable[[str], Awaitable[object]]]]:
     """Yield the cluster, the queues and a function that publishes to the queue with a given name.
 
@@ -108,7 +109,7 @@ async def _connect(
         queues, exchanges = [], {}
         for name in names:
             channel = await connection.channel(publisher_confirms=True)
-            await channel.set_qos(prefetch_count=PREFETCH)
+            await channel.set_qos(prefetch_count=prefetch)
             arguments = {"x-queue-type": "quorum"}
             queues.append(await channel.declare_queue(name, durable=True, arguments=arguments))
             exchanges[name] = channel.default_exchange
@@ -139,3 +140,36 @@ async def produce_and_consume(testbed: Testbed, *, queues: int) -> AsyncIterator
             await message.ack()  # AMQP does not confirm an acknowledgment.
 
         yield Target(cluster, call)
+
+
+@asynccontextmanager
+async def drain(testbed: Testbed, *, job_s: float, blocking: bool) -> AsyncIterator[Target]:
+    """Drain a backlog with the usual loop of aio-pika, or of pika if `blocking` is true."""
+
+    async def work(turn: Turn) -> None:
+        async with queue.iterator() as messages:
+            async for message in messages:
+                async with message.process():
+                    turn.run_job()
+                if turn.is_finished:
+                    break
+
+    def work_blocking(turn: Turn) -> None:
+        for method, _, _ in channel.consume("jobs"):
+            turn.run_job()
+            channel.basic_ack(method.delivery_tag)
+            if turn.is_finished:
+                break
+        channel.cancel()
+
+    def fill(count: int) -> Awaitable[object]:
+        return asyncio.gather(*(publish("jobs") for _ in range(count)))
+
+    pika = import_module("pika")
+    async with _connect(testbed, ["jobs"], WORKER_PREFETCH) as (cluster, (queue,), publish):
+        # pika sends heartbeats only during a turn.
+        parameters = pika.URLParameters(f"{cluster.url(0)}/?heartbeat=0")
+        with pika.BlockingConnection(parameters) as connection:
+            channel = connection.channel()
+            channel.basic_qos(prefetch_count=WORKER_PREFETCH)
+            yield draining_target(cluster, fill, work_blocking if blocking else work, job_s)
