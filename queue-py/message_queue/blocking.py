@@ -206,8 +206,13 @@ class Message(Wrapped[client.Message]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        delivery = delivery_of(self._inner)
         try:
-            submit(self._inner.__aexit__(exc_type, error, traceback)).result()
+            if error is None and delivery.can_overlap_ack:
+                delivery.worker, delivery.has_overlapped_ack = None, True
+                shared_loop().call_soon(delivery.ack_without_waiting)
+            else:
+                submit(self._inner.__aexit__(exc_type, error, traceback)).result()
         finally:
             if self._detach_trace is not None:
                 self._detach_trace()
@@ -224,7 +229,7 @@ class Message(Wrapped[client.Message]):
     @property
     def settled(self) -> bool:
         """Whether the message has been acked, nacked or given back."""
-        return self._inner.settled
+        return self._inner.settled or delivery_of(self._inner).has_overlapped_ack
 
     @property
     def suspect(self) -> bool:

@@ -16,8 +16,9 @@ their leases before it starts them.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from typing import Any, Protocol
 
 import msgspec
@@ -25,9 +26,12 @@ import msgspec
 from message_queue.client._interruptions import MAX_UNCOUNTED_DELIVERIES
 from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import RetryMonitor, backoff_ms
+from message_queue.client.connection import StreamConnection
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
+
+log = logging.getLogger(__name__)
 
 DRIFT_SHARE = 0.01
 """The share of a lease by which a loss is reported early, because a node's clock may run faster."""
@@ -58,12 +62,17 @@ delivered_decoder = msgspec.json.Decoder(DeliveryFields)
 class DeliverySession(Protocol):
     """The part of `Session` that a delivery uses."""
 
+    connection: StreamConnection
     held: dict[str, Delivery]
     retry_monitor: RetryMonitor
 
     @property
     def is_inherited(self) -> bool:
         """Whether the session belongs to a parent process."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the session can still send anything."""
 
     def request(self, partition: int, item: dict[str, Any]) -> Coroutine[Any, Any, Reply]:
         """Send an item, and return its response."""
@@ -84,6 +93,7 @@ class DeliverySource(Protocol):
     partition: int
     visibility_ms: int
     retry_delay_s: float
+    overlaps_acks: bool
 
     @property
     def session(self) -> DeliverySession:
@@ -91,6 +101,9 @@ class DeliverySource(Protocol):
 
     def free_slot(self) -> None:
         """Record that a message was settled, which frees one credit."""
+
+    def track_ack(self, confirmation: Coroutine[Any, Any, None]) -> None:
+        """Run the wait for an overlapped ack's response in the background."""
 
 
 class DeliveryBatch:
@@ -162,6 +175,10 @@ class Delivery:
         """The task or thread that is inside the message's `async with` or `with` block."""
         self.settled = False
         """Whether an ack, nack or release has been started."""
+        self.has_overlapped_ack = False
+        """Whether the job has finished, and only the client waits for the response to its ack."""
+        self.is_acked_by_keeper = False
+        """Whether the lease keeper has found the overlapped ack stored, or has repeated it."""
         self.lost = False
         """Whether the server has rejected the receipt or the client is closed, so acks fail."""
         self.is_abandoned = False
@@ -317,8 +334,42 @@ class Delivery:
         self._mark_settled()
         if op != "ack":  # From now on, treat a redelivery as a new message.
             self.session.held.pop(self.id, None)
+        await self._complete(op, fields)
+
+    @property
+    def can_overlap_ack(self) -> bool:
+        """Whether the end of a successful block calls `ack_without_waiting`."""
+        return (
+            self._subscription.overlaps_acks
+            and self.session.is_usable
+            and not (self.settled or self.has_overlapped_ack or self.was_seen_lost)
+        )
+
+    def ack_without_waiting(self) -> None:
+        """Write the ack to the socket, because the next job may block the event loop."""
+        self._mark_settled()
+        self.has_overlapped_ack, self._batch, first_attempt = True, None, None
+        if monotonic_ms() <= self._expires_ms and not self.lost:
+            item = {"op": "ack", "message_id": self.id, "receipt": self.receipt}
+            first_attempt = self.session.connection.send_now(self.partition, item)
+        self._subscription.track_ack(self._confirm_ack(first_attempt))
+
+    async def _confirm_ack(self, first_attempt: Awaitable[Reply | None] | None) -> None:
         try:
-            if op == "ack" and monotonic_ms() > self._expires_ms and not self.is_removed:
+            await self._complete("ack", {}, first_attempt)
+        except QueueError as error:
+            self.lost = True
+            log.warning("cannot ack message %s, so its job may run again: %s", self.id, error)
+
+    async def _complete(
+        self, op: str, fields: dict[str, Any], first_attempt: Awaitable[Reply | None] | None = None
+    ) -> None:
+        """Send a settlement until it is confirmed, unless `first_attempt` succeeds."""
+        try:
+            if first_attempt is not None:
+                if (reply := await first_attempt) is not None and reply.status < 400:
+                    return
+            elif op == "ack" and monotonic_ms() > self._expires_ms and not self.is_removed:
                 # Confirm the lease first. An ack would succeed even if another consumer had
                 # processed the message in the meantime.
                 await self.begin()

@@ -10,7 +10,7 @@ application's event loop:
 * If a task is canceled, the loop is closed, the process exits or SIGTERM arrives, the thread
   returns the messages to the queue immediately. Their `lost` becomes true first, because their jobs
   may still be running. In the last three cases, the thread also revokes the deliveries that the
-  client has not read yet.
+  client has not read yet, and repeats the overlapped acks that are not confirmed.
 
 * If the whole process is suspended, cut off or killed, the leases expire and other consumers
   receive the messages.
@@ -55,6 +55,8 @@ MAX_POLL_INTERVAL_S = 1.0
 SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be released at shutdown."""
+ACK_SHUTDOWN_TIMEOUT_S = 10.0
+"""The same for overlapped acks. It outlasts a failover, because a lost ack repeats a job."""
 _EXIT_POLL_INTERVAL_S = 0.005
 
 
@@ -110,6 +112,7 @@ class LeaseKeeper:
         self._tasks: set[asyncio.Task[object]] = set()
         self._extending: set[Delivery] = set()
         self._poll_interval_s = MAX_POLL_INTERVAL_S
+        self._shutdown_timeout_s = SHUTDOWN_TIMEOUT_S
         self._stopping = self._closed = False
         self._ended: asyncio.Future[None] = self._client_loop.create_future()
 
@@ -133,6 +136,11 @@ class LeaseKeeper:
         item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
         self._to_settle.append((partition, item))
         self._wake_thread()
+
+    def repeat_ack(self, message: Delivery) -> None:
+        """Send an overlapped ack that the client's event loop cannot confirm."""
+        self._shutdown_timeout_s = ACK_SHUTDOWN_TIMEOUT_S
+        self.settle("ack", message.partition, message.id, message.receipt)
 
     async def stop(self) -> None:
         """Release all held messages and stop the task.
@@ -163,8 +171,11 @@ class LeaseKeeper:
         for keeper in list(_active_keepers):
             keeper._request_stop()
         # Poll, because a signal handler can neither take a lock nor switch to another greenlet.
-        deadline_ms = monotonic_ms() + 2 * SHUTDOWN_TIMEOUT_S * 1000
-        while _active_keepers and monotonic_ms() < deadline_ms:
+        margin_ends_ms = monotonic_ms() + SHUTDOWN_TIMEOUT_S * 1000
+        while any(
+            monotonic_ms() < margin_ends_ms + keeper._shutdown_timeout_s * 1000
+            for keeper in list(_active_keepers)
+        ):
             native_sleep(_EXIT_POLL_INTERVAL_S)
 
     # --- Running in the thread --------------------------------------------------------------------
@@ -193,12 +204,14 @@ class LeaseKeeper:
                     item = consumer.revoke_item()
                     self._spawn(self._send(SETTLE_TIMEOUT_S, consumer.partition, item))
             for message in list(self._held.values()):
-                if not message.settled:
+                if message.has_overlapped_ack:
+                    self.repeat_ack(message)
+                elif not message.settled:
                     op, fields = message.abandon("the worker stopped during the job")
                     self.settle(op, message.partition, message.id, message.receipt, **fields)
             self._settle_all()
             if self._tasks:
-                await asyncio.wait(self._tasks, timeout=SHUTDOWN_TIMEOUT_S)
+                await asyncio.wait(self._tasks, timeout=self._shutdown_timeout_s)
         finally:
             for task in self._tasks:
                 task.cancel()
@@ -214,7 +227,7 @@ class LeaseKeeper:
         """Extend every lease that has used up a third of its duration."""
         for message in list(self._held.values()):
             due_ms = message.leased_until_ms - (1 - 1 / EXTENDS_PER_LEASE) * message.visibility_ms
-            has_lease = not (message.lost or message.is_removed)
+            has_lease = not (message.lost or message.is_removed or message.is_acked_by_keeper)
             if due_ms <= now_ms and has_lease and message not in self._extending:
                 self._extending.add(message)
                 self._spawn(self._extend(message))
@@ -248,6 +261,11 @@ class LeaseKeeper:
             message.leased_until_ms = requested_ms + visibility_ms
         elif reply.status in (404, 409) and message.receipt == receipt and not message.settled:
             message.on_receipt_rejected(reply)
+        if reply.status in (200, 404, 409) and message.has_overlapped_ack:
+            # The next job blocks the client's loop, which can neither read a response nor retry.
+            message.is_acked_by_keeper = True
+            if reply.status == 200:  # The message is still leased, so the first ack was lost.
+                self.repeat_ack(message)
 
     async def _send(self, timeout_s: float, partition: int, item: dict[str, Any]) -> Reply:
         """Send an item and return its response. The status is 0 if there was no response."""
@@ -262,7 +280,8 @@ class LeaseKeeper:
         except QueueError as error:
             log.warning("cannot %s %s: %s", op, subject, error)
             return Reply(0, {})
-        if reply.status == 400:  # The lease has reached the 12-hour limit.
+        # For an extension, 400 means that the lease has reached the 12-hour limit.
+        if reply.status == 400 or (op == "ack" and reply.status > 400):
             log.warning("cannot %s %s: %s", op, subject, reply.body)
         return reply
 

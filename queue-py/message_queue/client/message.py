@@ -273,7 +273,10 @@ class Message(AsyncOnly):
         # A child that was forked inside the block leaves the message to its parent.
         if self.settled or delivery.session.is_inherited:
             return
-        if error is None:
+        if error is None and delivery.can_overlap_ack:
+            delivery.ack_without_waiting()
+            await asyncio.sleep(0)  # Otherwise, jobs that never await would starve the event loop.
+        elif error is None:
             if delivery.was_seen_lost and not delivery.is_removed:
                 # The job may have stopped early, so an ack could remove an unprocessed message.
                 delivery.abandon_in_background("the lease was lost")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import dataclass
 from types import TracebackType
@@ -143,8 +144,9 @@ class QueueClient(AsyncOnly):
         """Return prefetched messages to their queues, and disconnect.
 
         This waits up to five seconds for messages that are being processed, and then returns those
-        too. When called inside `async with message`, it returns immediately, and the client closes
-        after that block has finished.
+        too. It waits for overlapped acks until the client's timeout. When called inside
+        `async with message`, it returns immediately, and the client closes after that block has
+        finished.
         """
         if self._session is not None:
             await self._session.close()
@@ -363,6 +365,7 @@ class QueueClient(AsyncOnly):
         visibility: Duration | None = None,
         visibility_ms: int | None = None,
         retry_delay: Duration = 0,
+        overlap_acks: bool = False,
     ) -> AsyncGenerator[Message, None]:
         """Iterate over a queue's messages as they arrive, until the client is closed.
 
@@ -390,6 +393,11 @@ class QueueClient(AsyncOnly):
                 `prefetch`, but it holds up the rest of its group. By default, the retry is
                 immediate, and the client logs one warning for each queue in which a message fails
                 twice within a second.
+            overlap_acks: Whether the end of a message's block sends the ack without waiting until
+                it is stored, so that the next job starts sooner. At most `prefetch` jobs are then
+                running or unconfirmed, and a crash can repeat that many. A failed ack raises no
+                error, but is logged and sets the message's `lost`. Closing the iterator or the
+                client waits for the acks. `Message.ack` always waits for its confirmation.
 
         Yields:
             Each delivered message.
@@ -408,13 +416,17 @@ class QueueClient(AsyncOnly):
         retry_delay_s = to_seconds(retry_delay, "retry_delay")
         check_name(queue, "queue")
         session = self._current_session()
-        subscription = Subscription(session, queue, prefetch, visibility_ms, retry_delay_s)
+        subscription = Subscription(
+            session, queue, prefetch, visibility_ms, retry_delay_s, overlaps_acks=overlap_acks
+        )
         session.add_subscription(subscription)
         try:
             while (delivery := await subscription.next()) is not None:
                 yield Message(delivery)
         finally:
             subscription.close()
+            if subscription.acks and session.is_usable:
+                await asyncio.wait(subscription.acks)
 
     # --- Topics -----------------------------------------------------------------------------------
 

@@ -47,6 +47,7 @@ class Session:
     Attributes:
         held: The messages that were received and not yet settled or returned, by ID.
         consumers: An ordered set of the consumers that may have deliveries in transit.
+        acks: An ordered set of the tasks that wait for the responses to overlapped acks.
         suspect: The message that is being processed in isolation, if any.
     """
 
@@ -56,6 +57,7 @@ class Session:
         self.connection = StreamConnection(settings, self._release_stray_delivery)
         self.held: dict[str, Delivery] = {}
         self.consumers: dict[Consumer, None] = {}
+        self.acks: dict[asyncio.Task[None], None] = {}
         self.suspect: Delivery | None = None
         self.retry_monitor = RetryMonitor()
         self._settings = settings
@@ -156,6 +158,8 @@ class Session:
                     async with ResponseTimeout(UNSUBSCRIBE_TIMEOUT_S):
                         await asyncio.wait(self._tasks)
             await self.wait_until_idle(CLOSE_TIMEOUT_S)
+            while self.acks:  # Each ends within the client's timeout.
+                await asyncio.wait(self.acks)
             for delivery in self.held.values():
                 log.warning(
                     "returning message %s to the queue although it is still being processed",
@@ -230,7 +234,9 @@ class Session:
 
     def settle_in_background(self, op: str, delivery: Delivery, **fields: Any) -> None:
         """Settle a message through the lease keeper, which does not depend on this event loop."""
-        if not self.is_inherited:
+        if delivery.has_overlapped_ack and not self.is_inherited:
+            self.lease_keeper.repeat_ack(delivery)
+        elif not self.is_inherited:
             self.lease_keeper.settle(
                 op, delivery.partition, delivery.id, delivery.receipt, **fields
             )

@@ -14,6 +14,8 @@ import asyncio
 import logging
 import secrets
 from collections import deque
+from collections.abc import Coroutine
+from typing import Any
 
 from message_queue.client.delivery import Delivery, DeliveryBatch, delivered_decoder
 from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
@@ -34,7 +36,8 @@ class Subscription:
     """The client's state for one subscription.
 
     The credit at the server, the credit not yet sent, and the unsettled messages always add up to
-    `prefetch`.
+    `prefetch`. With `overlaps_acks`, the running jobs and the unconfirmed acks together never
+    exceed `prefetch` either, which limits the jobs that a crash repeats.
     """
 
     def __init__(
@@ -44,12 +47,17 @@ class Subscription:
         prefetch: int,
         visibility_ms: int | None,
         retry_delay_s: float = 0.0,
+        *,
+        overlaps_acks: bool = False,
     ) -> None:
         self.session = session
         self.partition = partition_of(queue)
         self.visibility_ms = visibility_ms or 30_000
         """The lease duration of the latest delivery: the requested one, or the queue's setting."""
         self.retry_delay_s = retry_delay_s
+        self.overlaps_acks = overlaps_acks
+        self.acks: dict[asyncio.Task[None], None] = {}
+        """An ordered set of the tasks that wait for the responses to overlapped acks."""
         self.link: Link | None = None
         self._requested_visibility_ms = visibility_ms
         self._queue = queue
@@ -64,7 +72,7 @@ class Subscription:
         """Number of unsettled messages, including those in the buffer."""
         self._unsent_credit = 0
         self._arrived = asyncio.Event()
-        """Wakes `next` after a delivery, an error or `close`."""
+        """Wakes `next` after a delivery, a confirmed ack, an error or `close`."""
         self._closed = False
         self._error: QueueError | None = None
 
@@ -180,8 +188,8 @@ class Subscription:
         if self.session.is_inherited:  # The buffered messages belong to the parent process.
             self.session.check_usable()
         while True:
-            while not self._buffer:
-                if self._error is not None:
+            while not self._buffer or (self.acks and self._unfinished >= self._prefetch):
+                if self._error is not None and not self._buffer:
                     raise self._error
                 if self._closed:
                     return None
@@ -199,6 +207,11 @@ class Subscription:
                 return delivery
             else:
                 await self._prepare_to_start(delivery)
+
+    @property
+    def _unfinished(self) -> int:
+        """The number of running jobs and unconfirmed acks."""
+        return self._unsettled - len(self._buffer) + len(self.acks)
 
     async def _prepare_to_start(self, delivery: Delivery) -> None:
         """Wait until a suspect message can run in isolation, and confirm an uncertain lease."""
@@ -218,6 +231,16 @@ class Subscription:
         """Record that a message was settled, which frees one credit."""
         self._unsettled -= 1
         self._add_credit()
+
+    def track_ack(self, confirmation: Coroutine[Any, Any, None]) -> None:
+        """Run the wait for an overlapped ack's response in the background."""
+        task = self.session.loop.create_task(confirmation)
+        self.acks[task] = self.session.acks[task] = None
+        task.add_done_callback(self._on_ack_done)
+
+    def _on_ack_done(self, task: asyncio.Task[None]) -> None:
+        del self.acks[task], self.session.acks[task]
+        self._arrived.set()
 
     def close(self) -> None:
         """Unsubscribe, and return the buffered messages to the queue."""

@@ -554,15 +554,18 @@ def test_client_open_in_another_event_loop_raises(tmp_path: Path) -> None:
     simulate(1, tmp_path / "b", use_client)
 
 
-def test_random_consumers_never_lose_or_share_a_message(tmp_path: Path) -> None:
+@pytest.mark.parametrize("overlaps_acks", [False, True])
+def test_random_consumers_never_lose_or_share_a_message(
+    tmp_path: Path, overlaps_acks: bool
+) -> None:
     """Run `CLIENT_SEEDS` seeds for `CLIENT_SECONDS` each. No node fails on odd seeds."""
     total = Coverage()
     for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):
         calm = bool(seed % 2)
 
         async def scenario(world: World, calm: bool = calm) -> Coverage:
-            return await ClientWorkload(world, calm=calm).run(SECONDS)
+            return await ClientWorkload(world, calm=calm, overlaps_acks=overlaps_acks).run(SECONDS)
 
         total.update(simulate(seed, tmp_path / str(seed), scenario, initial_nodes=1 if calm else 3))
     print(total.table())
-    total.require("ack ok", 10 * SEEDS)
+    total.require("consume ok" if overlaps_acks else "ack ok", 10 * SEEDS)

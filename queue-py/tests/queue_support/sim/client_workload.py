@@ -109,7 +109,10 @@ class Worker:
         async with asyncio.TaskGroup() as group:
             concurrent = self.rng.random() < 0.5
             async for message in client.consume(
-                queue, prefetch=prefetch, visibility_ms=VISIBILITY_MS
+                queue,
+                prefetch=prefetch,
+                visibility_ms=VISIBILITY_MS,
+                overlap_acks=self.workload.overlaps_acks,
             ):
                 self._record_delivery(message, started_us)
                 if concurrent:
@@ -151,7 +154,10 @@ class Worker:
             history.fail(ack)
         else:
             self.workload.coverage.hit(f"done: {kind}")
-            (history.fail if kind == "nack" else history.ok)(ack)
+            if kind == "nack":
+                history.fail(ack)
+            elif not self.workload.overlaps_acks:  # Otherwise, the ack's outcome is unknown.
+                history.ok(ack)
 
     async def _handle(self, kind: str, message: Message) -> None:
         match kind:
@@ -171,10 +177,11 @@ class Worker:
 class ClientWorkload:
     """One run of the workload."""
 
-    def __init__(self, world: World, *, calm: bool) -> None:
+    def __init__(self, world: World, *, calm: bool, overlaps_acks: bool = False) -> None:
         self.world = world
         self.rng = world.rng
         self.calm = calm
+        self.overlaps_acks = overlaps_acks
         self.had_crash = False
         """Whether any program hung or died."""
         self.coverage: Coverage = world.coverage
