@@ -148,10 +148,12 @@ UPDATE_FIGURES = $(BENCH_PYTHON) -m testkit.bench --update docs/speed.md
 bench-environment:
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/bench $(REQUIREMENTS) testkit/bench/requirements.txt
 
-figures: $(if $(filter .run/bench/%,$(BENCH_PYTHON)),bench-environment) ## Measure the comparisons of docs/speed.md again, in about half an hour.
+figures: $(if $(filter .run/bench/%,$(BENCH_PYTHON)),bench-environment) ## Measure the comparisons of docs/speed.md again, in about 40 minutes.
 	$(UPDATE_FIGURES) --seconds 2 $(ARGS)
-	$(BENCH_PYTHON) -m testkit.bench.chart
 	$(UPDATE_FIGURES) --seconds 2 --sync_delay_ms 2 $(ARGS) $(SLOW_DISK_WORKLOADS)
+	$(UPDATE_FIGURES) --seconds 2 $(ARGS) worker
+	$(UPDATE_FIGURES) --seconds 2 --sync_delay_ms 2 $(ARGS) worker
+	$(BENCH_PYTHON) -m testkit.bench.chart
 
 windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]
 	@command -v windows >/dev/null || { echo "error: the 'windows' command, which runs Windows programs, is not installed"; exit 1; }

@@ -5,7 +5,7 @@ To measure that page's tables for the local and the slow disk again:
 1. On Debian, install `etcd-server`, `rabbitmq-server`, `redis-server`, `openssl` and `strace`.
 2. Install conda-forge's `vault` package, and add its `bin` directory to `PATH`.
 3. Stop other programs, and run `make figures`. It installs the clients from `requirements.txt`,
-   takes about half an hour, and rewrites the tables and the README's chart.
+   takes about 40 minutes, and rewrites the tables and the README's chart.
 
 Profiles of the clients and the nodes, on two 2 GHz Xeon cores, show what limits the rates:
 

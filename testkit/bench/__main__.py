@@ -79,7 +79,7 @@ def workload_group(prefix: str) -> list[Workload]:
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     """Parse the command line."""
-    names = "\n".join(f"  {workload.name:30}{workload.title}" for workload in WORKLOADS)
+    names = "\n".join(f"  {workload.name:32}{workload.title}" for workload in WORKLOADS)
     parser = argparse.ArgumentParser(
         prog="python -m testkit.bench",
         description=__doc__,
@@ -180,8 +180,11 @@ def select_table(arguments: argparse.Namespace) -> PageTable:
         name = f"{arguments.sustained:.0%} of the peak, {disk}"
         keys = [[workload.title] for workload in WORKLOADS]
         return PageTable(arguments.update, name, report.SUSTAINED_COLUMNS, keys)
-    keys = [[workload.title, workload.baseline_title] for workload in PUBLISHED]
-    return PageTable(arguments.update, disk, report.COMPARISON_COLUMNS, keys)
+    name, workloads = f"one worker, {disk}", select_workloads("worker")
+    if not {each.name for each in arguments.workloads} <= {each.name for each in workloads}:
+        name, workloads = disk, list(PUBLISHED)
+    keys = [[workload.title, workload.baseline_title] for workload in workloads]
+    return PageTable(arguments.update, name, report.COMPARISON_COLUMNS, keys)
 
 
 def find_installed_peers(workloads: Sequence[Workload]) -> tuple[set[Peer], list[str]]:

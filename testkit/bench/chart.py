@@ -1,4 +1,4 @@
-"""The README's chart of the headline ratios, drawn from the first table of docs/speed.md.
+"""The README's chart of the headline ratios, drawn from the tables of docs/speed.md.
 
 `python -m testkit.bench.chart` rewrites the picture.
 """
@@ -17,29 +17,30 @@ from testkit.bench.workloads import select_workloads
 from testkit.sim.loading import ROOT
 
 PICTURE: Final = ROOT / "docs/pictures/speed.svg"
+# The name of a table, the suffix of its rows' titles, and the workloads to draw from it.
 HEADLINES: Final = (
-    *("lock-1", "lock-32", "lock-processes", "lock-contended"),
-    *("queue-produce-1q", "queue-cycle-16q"),
-    *("cache-get", "cache-set-32", "cache-replica"),
-    *("store-set", "store-vault-set-8"),
+    ("local disk", "", "lock-1 lock-32 lock-processes lock-contended"),
+    ("local disk", "", "queue-produce-1q queue-cycle-16q"),
+    ("one worker, local disk", "", "worker-asyncio"),
+    ("one worker, 2 ms per sync", ", slow disk", "worker-asyncio"),
+    ("local disk", "", "cache-get cache-set-32 cache-replica store-set store-vault-set-8"),
 )
 TITLE: Final = "Our rate divided by the other system's: median and range, on a logarithmic scale"
 TICKS: Final = (0.125, 0.25, 0.5, 1, 2, 4, 8, 16)
 # In pixels.
-WIDTH: Final = 920
+WIDTH: Final = 980
 ROW_HEIGHT: Final = 24
 TOP: Final = 44
-PEER_X: Final = 310
-VALUE_X: Final = 490
-EQUAL_X: Final = 675
+PEER_X: Final = 350
+VALUE_X: Final = 520
+EQUAL_X: Final = 735
 DOUBLING: Final = 54
 
 
 def draw() -> str:
     """Return the chart as SVG."""
-    table = PageTable(ROOT / "docs/speed.md", "local disk", COMPARISON_COLUMNS, ())
-    workloads = [workload for name in HEADLINES for workload in select_workloads(name)]
-    bottom = TOP + ROW_HEIGHT * len(workloads)
+    rows = list(_read_rows())
+    bottom = TOP + ROW_HEIGHT * len(rows)
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 30}" role="img" '
         'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328">',
@@ -53,10 +54,17 @@ def draw() -> str:
             f'<path d="M{_x(tick)} {TOP}V{bottom}" stroke="{color}"/>',
             f'<text x="{_x(tick)}" y="{bottom + 18}" text-anchor="middle">{tick:g}</text>',
         ]
-    for index, workload in enumerate(workloads):
-        row = table.read_row([workload.title, workload.baseline_title])
+    for index, row in enumerate(rows):
         parts += _draw_row(row, TOP + ROW_HEIGHT * index + ROW_HEIGHT // 2)
     return "\n".join([*parts, "</svg>", ""])
+
+
+def _read_rows() -> Iterator[dict[str, str]]:
+    for table_name, suffix, names in HEADLINES:
+        table = PageTable(ROOT / "docs/speed.md", table_name, COMPARISON_COLUMNS, ())
+        for workload in (each for name in names.split() for each in select_workloads(name)):
+            row = table.read_row([workload.title, workload.baseline_title])
+            yield row | {"Workload": workload.title + suffix}
 
 
 def _draw_row(row: dict[str, str], y: int) -> Iterator[str]:

@@ -144,7 +144,7 @@ def _define_worker_workloads() -> Iterator[Workload]:
             ("default", "default", service),
             ("overlap", "`overlap_acks`", partial(service, overlap_acks=True)),
         ):
-            name = f"queue-worker-{client}-{job}-{loop}"
+            name = f"worker-{client}-{job}-{loop}"
             title = f"Worker, {client}, {job_title}, {loop_title}"
             # A worker runs its own loop, so like a thread it cannot be called at a fixed rate.
             yield Workload(name, title, 1, driver, baseline, RABBITMQ, blocking=True)
@@ -218,9 +218,12 @@ WORKLOADS: Final = (
     *_define_store_workloads(),
     *_define_overload_workloads(),
 )
-# The default workloads of a comparison. The `queue-spread` rows would repeat other rows' figures.
+# The default workloads of a comparison. The `queue-spread` rows would repeat other rows' figures,
+# and the `worker` rows have their own tables.
 PUBLISHED: Final = tuple(
-    each for each in WORKLOADS if not (each.is_overload or each.name.startswith("queue-spread"))
+    each
+    for each in WORKLOADS
+    if not (each.is_overload or each.name.startswith(("queue-spread", "worker")))
 )
 # The default workloads of a sustained run. Each keeps the amount of live data constant.
 SUSTAINED_NAMES: Final = ("lock-32", "queue-cycle-16q-32", "cache-set-32", "store-set-32")
