@@ -160,9 +160,9 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(QueueList,),
             responses={200: "OK", 400: "Invalid request"},
             description="Collects the queues from all nodes. An empty queue that was never "
-            "configured may be missing. Such a queue is dropped when its owner changes, or when "
-            "a thousand other such queues have accumulated, unless it has been subscribed to a "
-            "topic.",
+            "configured may be missing. Such a queue is dropped when its owner changes, unless "
+            "it has been subscribed to a topic. If thousands of such queues accumulate, those "
+            "that have been unused longest are dropped too.",
         ),
         Route(
             "GET",

@@ -63,6 +63,12 @@ def check(queues: PartitionQueues) -> None:
     resident = [entry.body_bytes for entry in table.entries.values() if entry.body is not None]
     resident += [batch.body_bytes for batch in table.in_flight if batch.bodies is not None]
     assert table.resident_bytes == sum(resident), "resident_bytes is wrong"
+    # Exactly the idle queues can be forgotten.
+    assert table._idle == {
+        name: queue
+        for name, queue in table.by_name.items()
+        if not (queue.held or queue.waiters or queue.configured or queue.purges)
+    }
     # A pending retention check never outlives its queue or the queue's retention.
     for name in queues.retention.due_ms:
         assert table.settings(name).retention_ms is not None

@@ -50,9 +50,6 @@ from message_queue.core.delivery.queue_state import Group, QueueState
 from message_queue.core.delivery.queue_table import SLICE_SIZE, QueueTable
 from message_queue.core.delivery.retention import Retention
 
-MAX_IDLE_QUEUES = 1000
-"""If a partition has more queues than this, it forgets a queue as soon as the queue is empty."""
-
 
 class PartitionQueues:
     """The delivery state of all queues in one partition.
@@ -186,9 +183,7 @@ class PartitionQueues:
         for queue in affected_queues.values():
             queue.compact()
             queue.activity.update(now_ms)
-            if not queue.held and len(table.by_name) > MAX_IDLE_QUEUES:
-                queue.used = False
-                table.drop_if_idle(queue)
+            table.drop_if_idle(queue)
         table.trim_timers()
 
     def configure(self, queue_name: str, settings: Settings | None, now_ms: int) -> None:
@@ -202,11 +197,9 @@ class PartitionQueues:
 
     def forget_queue(self, queue_name: str, now_ms: int) -> None:
         """Forget a deleted queue and its settings. A later message creates a new queue."""
+        queue = self.table.get_or_create_queue(queue_name)
+        queue.used = queue.held > 0
         self.configure(queue_name, None, now_ms)
-        queue = self.table.by_name.get(queue_name)
-        if queue is not None and not queue.held:
-            queue.used = False
-            self.table.drop_if_idle(queue)
 
     # Time
 

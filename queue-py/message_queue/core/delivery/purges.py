@@ -102,7 +102,9 @@ class Purges:
 
     def on_committed(self, purged: PurgedBacklog) -> None:
         """Forget purged backlog messages whose removal has committed."""
-        self._table.get_or_create_queue(purged.queue).backlog.finish_purge(purged)
+        queue = self._table.get_or_create_queue(purged.queue)
+        queue.backlog.finish_purge(purged)
+        self._table.drop_if_idle(queue)
         removed = purged.all()
         self.uncommitted = self.uncommitted.difference(removed)
         if self._table.waiting_batches.bytes:

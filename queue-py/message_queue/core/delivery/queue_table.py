@@ -7,7 +7,7 @@ The package docstring describes the three representations.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
@@ -49,6 +49,8 @@ ENTRY_BYTES = 640
 """The measured memory overhead of an entry, in addition to its body."""
 QUEUE_BYTES = 3400
 """The measured memory overhead of a queue, in addition to its messages."""
+MAX_IDLE_QUEUES = 100
+"""The number of idle queues that a partition remembers (see `QueueTable.drop_if_idle`)."""
 MIN_ACTIVATED = 64
 MAX_ACTIVATED = 256
 """Backlog messages are activated in groups of `MIN_ACTIVATED` to `MAX_ACTIVATED`."""
@@ -80,6 +82,11 @@ class QueueTable:
         self.index_view = index_view
         self.by_name: dict[str, QueueState] = {}
         """The queues of the partition, including the internal logs of topics."""
+        self._idle: OrderedDict[str, QueueState] = OrderedDict()
+        """The idle queues in `by_name`, starting with the one that has been idle longest.
+
+        Whatever ends a queue's idleness must obtain the queue from `get_or_create_queue`.
+        """
         self.entries: dict[int, MessageEntry] = {}
         """The messages that have an entry, by LSN.
 
@@ -194,16 +201,27 @@ class QueueTable:
         return self.resident_bytes + self.waiting_batches.bytes + entry_overhead + batch_overhead
 
     def get_or_create_queue(self, name: str) -> QueueState:
-        """Return a queue, and create it with the default settings if necessary."""
-        queue = self.by_name.get(name)
+        """Return a queue that is about to be used. A new queue has the default settings."""
+        queue = self._idle.pop(name, None) or self.by_name.get(name)
         if queue is None:
             queue = self.by_name[name] = QueueState(name)
         return queue
 
     def drop_if_idle(self, queue: QueueState) -> None:
-        """Forget a queue that has no settings, messages, waiters or purges."""
-        if not (queue.used or queue.waiters or queue.configured or queue.purges):
+        """Forget a queue, now or later, if it has no settings, messages, waiters or purges.
+
+        Such a queue is *idle*. If it has held a message, it stays listed until `MAX_IDLE_QUEUES`
+        other queues have been idle for a shorter time. Only the leader knows idle queues, so
+        forgetting one changes nothing on the replicas.
+        """
+        if queue.configured or queue.waiters or queue.purges or queue.held:
+            return
+        if not queue.used:
             self.by_name.pop(queue.name, None)
+            return
+        self._idle[queue.name] = queue
+        if len(self._idle) > MAX_IDLE_QUEUES:
+            del self.by_name[self._idle.popitem(last=False)[0]]
 
     # State transitions
 

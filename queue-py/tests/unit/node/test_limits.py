@@ -11,14 +11,16 @@ import subprocess
 import sys
 import tracemalloc
 from array import array
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from message_queue.core.delivery.backlog import IndexEntry, WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
-from message_queue.core.delivery.message import MessageMeta, Verdict
-from message_queue.core.delivery.partition_queues import MAX_IDLE_QUEUES, PartitionQueues
+from message_queue.core.delivery.message import MessageMeta, Settings, Verdict
+from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.queue_table import MAX_IDLE_QUEUES
 from message_queue.core.ids import pack_lsn
 from message_queue.core.operations import MAX_RESPONSE_BYTES
 from queue_support.delivery_helpers import all_timers, cached_lsns
@@ -85,6 +87,14 @@ def test_oversized_message_is_delivered_alone() -> None:
         assert leased_lsns(queues.dispatcher.take("q", 10, 60_000, 0)) == [lsn]
 
 
+def use_queue(queues: PartitionQueues, name: str, seq: int) -> None:
+    """Store one message in a queue, and ack it."""
+    lsn = pack_lsn(3, seq)
+    queues.put_run(lsn, MessageMeta(name, 0, 0), [b""], True, 0)
+    assert queues.leases.settle(lsn, None) is Verdict.DONE
+    queues.remove_all([(lsn, lsn)], 0)
+
+
 def test_queues_count_toward_memory_and_idle_ones_are_dropped() -> None:
     tracemalloc.start()
     queues = PartitionQueues(3)
@@ -94,14 +104,44 @@ def test_queues_count_toward_memory_and_idle_ones_are_dropped() -> None:
     tracemalloc.stop()
     assert allocated / 2 < queues.table.memory_bytes < allocated * 2
     for n in range(900, 3_000):
-        lsn = pack_lsn(3, n + 1)
-        queues.put_run(lsn, MessageMeta(f"q{n}", n, n), [b""], True, 0)
-        assert queues.leases.settle(lsn, None) is Verdict.DONE
-        queues.remove_all([(lsn, lsn)], 0)
-    assert len(queues.table.queue_names()) <= MAX_IDLE_QUEUES
-    assert {f"q{n}" for n in range(900)} <= set(queues.table.queue_names()), (
-        "non-empty queues are kept"
-    )
+        use_queue(queues, f"q{n}", n + 1)
+    not_empty, most_recent = range(900), range(3_000 - MAX_IDLE_QUEUES, 3_000)
+    assert queues.table.queue_names() == [f"q{n}" for n in (*not_empty, *most_recent)]
+
+
+def test_unused_queues_do_not_displace_live_ones() -> None:
+    queues, seqs = PartitionQueues(3), count(1)
+    live = ("busy", "polled", "waiting", "configured", "refilled")
+    for name in live:
+        use_queue(queues, name, next(seqs))
+    queues.dispatcher.wait(1, "waiting", 1, None)
+    queues.configure("configured", Settings(), 0)
+    queues.put_run(pack_lsn(3, next(seqs)), MessageMeta("refilled", 0, 0), [b""], True, 0)
+    for n in range(3 * MAX_IDLE_QUEUES):
+        use_queue(queues, f"reply{n}", next(seqs))
+        assert all(map(queues.table.exists, (*live, f"reply{n}")))
+        if n % (MAX_IDLE_QUEUES // 2) == 0:
+            use_queue(queues, "busy", next(seqs))
+            queues.dispatcher.wait(2, "polled", 1, None)
+            queues.dispatcher.cancel(2)
+        check(queues)
+    queues.dispatcher.cancel(1)
+    for n in range(MAX_IDLE_QUEUES):
+        use_queue(queues, f"later{n}", next(seqs))
+    assert list(filter(queues.table.exists, live)) == ["configured", "refilled"]
+
+
+def test_purged_queues_are_forgotten_too() -> None:
+    queues = PartitionQueues(3)
+    for n in range(2 * MAX_IDLE_QUEUES):
+        first = pack_lsn(3, 2 * n + 1)
+        queues.put_run(first, MessageMeta(f"q{n}", 0, 0), [b"", b""], True, 0)
+        queues.purges.begin(f"q{n}")
+        _, backlog, _ = queues.purges.take_slice(f"q{n}", first + 1, 1000)
+        queues.purges.end(f"q{n}", 0)
+        assert backlog is not None
+        queues.purges.on_committed(backlog)
+    assert len(queues.table.by_name) == MAX_IDLE_QUEUES
 
 
 def test_repeated_extends_do_not_leak_timers() -> None:
