@@ -618,7 +618,9 @@ class QueueNode:
         if self._memory_usage_stale:
             self._memory_usage_stale = False
             message_bytes = sum(leader.machine.memory_bytes for leader in self.leaders.values())
-            self.memory.update(message_bytes, self.store.index_bytes)
+            replicas = self.replicator.replicas.values()
+            settings = sum(len(replica.state.records.settings) for replica in replicas)
+            self.memory.update(message_bytes, self.store.index_bytes, settings)
         self.disk.tick(now_ms)
         self._update_disk_state()
         purging = [leader.partition for leader in self._ticks.leaders if leader.machine.is_purging]

@@ -18,7 +18,7 @@ from message_queue.core.operations import (
     ShowTopic,
     Subscribe,
 )
-from message_queue.node.partition.memory_budget import CEILING_FACTOR, MemoryBudget
+from message_queue.node.partition.memory_budget import CEILING_FACTOR, SETTING_BYTES, MemoryBudget
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -115,3 +115,23 @@ def test_many_growing_queues_stay_below_the_ceiling(tmp_path: Path) -> None:
         assert memory.used < CEILING_FACTOR * LIMIT_BYTES + 15_000  # One batch can overshoot.
 
     run_script(tmp_path, script, nodes=1)
+
+
+def test_deleted_queues_count_on_every_replica_until_a_restart(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        def usage() -> list[int]:
+            return [machine.node.memory.used for machine in cluster.machines]
+
+        before = usage()
+        for number in range(100):
+            await cluster.configure(f"reply{number}")
+            await cluster.call(Purge(f"reply{number}", delete=True))
+        await cluster.sleep(1)
+        assert usage() == [used + 100 * SETTING_BYTES for used in before]
+        for machine in cluster.machines:
+            machine.kill()
+            await cluster.sleep(5)
+            await cluster.start_all()
+        assert usage() == before
+
+    run_script(tmp_path, script)

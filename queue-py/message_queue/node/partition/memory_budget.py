@@ -20,6 +20,11 @@ CEILING_FACTOR = 1.5
 MAX_SHARE = 1 / 8
 """Above the limit, the share of the memory below the ceiling that one queue may use."""
 WARNING_FRACTION = 0.9
+SETTING_BYTES = 400
+"""The measured memory overhead of a stored setting, on each replica.
+
+A deleted queue's setting stays until the partition's next election (see `RecordSet.apply`).
+"""
 RETAINED_HEAP_BYTES = 16 << 20
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 
@@ -67,10 +72,10 @@ class MemoryBudget:
         self.used = 0
         """Approximate memory usage in bytes."""
 
-    def update(self, message_bytes: int, index_bytes: int) -> None:
-        """Record the memory used by the partitions' messages and by the log's index."""
+    def update(self, message_bytes: int, index_bytes: int, settings: int = 0) -> None:
+        """Record the memory used by messages, by the log's index and by a number of settings."""
         self.keep_bodies = message_bytes < self._cache_bytes
-        self.used = message_bytes + index_bytes
+        self.used = message_bytes + index_bytes + SETTING_BYTES * settings
 
     def rejects(self, machine: PartitionMachine, queue: str) -> bool:
         """Return whether a queue, or a topic's log, must reject new messages. O(1)."""
