@@ -242,11 +242,13 @@ class RedriveStats(Struct, forbid_unknown_fields=True):
     """The progress of a redrive.
 
     Attributes:
-        status: `redriving` means that the move continues in the background.
+        status: `redriving` means that the move continues in the background. `incomplete` means
+            that it ended early, because it had skipped 10,000 messages of other sources or newer
+            ones.
         messages: The number of messages moved so far. Example: 3
     """
 
-    status: Literal["redriven", "redriving"]
+    status: Literal["redriven", "redriving", "incomplete"]
     messages: Size
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import permutations
 from typing import Any
 
@@ -222,11 +222,14 @@ def peek(
         terminal.echo(f"{summary}, limited by {limit}.", error=True)
 
 
-def _check_id(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
-    """Reject a malformed ID. In a URL, an ID such as "" or ".." could address the whole queue."""
-    if text is not None and parse_id(text) is None:
-        raise click.BadParameter(f"{text!r} is not a message ID. Use an ID that peek shows.")
-    return text
+def _check_id(_context: click.Context, _option: click.Parameter, ids: Sequence[str]) -> str | None:
+    """Return the only ID, if any. Without `multiple`, click would silently keep the last one."""
+    if len(ids) > 1:
+        raise click.BadParameter(f"It was given {len(ids)} times. Run one command for each ID.")
+    # In a URL, a malformed ID such as "" or ".." could address the whole queue.
+    if ids and parse_id(ids[0]) is None:
+        raise click.BadParameter(f"{ids[0]!r} is not a message ID. Use an ID that peek shows.")
+    return ids[0] if ids else None
 
 
 @main.command(short_help="Remove all messages of a queue, or one.")
@@ -236,6 +239,7 @@ def _check_id(_context: click.Context, _option: click.Parameter, text: str | Non
 @click.option(
     "--id",
     "message_id",
+    multiple=True,
     callback=_check_id,
     metavar="ID",
     help="Remove only this message. Take the ID from the first column of 'peek QUEUE'.",
@@ -286,6 +290,7 @@ def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, 
 @click.option(
     "--id",
     "message_id",
+    multiple=True,
     callback=_check_id,
     metavar="ID",
     help="Move only this dead letter. Take the ID from the first column of 'peek QUEUE.dead'.",
@@ -304,7 +309,8 @@ def redrive(
 
     Dead letters from other queues stay where they are, and count as remaining. If QUEUE is itself a
     dead-letter queue, each message returns to its own source. A dead-letter queue runs one redrive
-    at a time.
+    at a time. A redrive that has skipped 10,000 messages ends with the status "incomplete", and the
+    command fails.
 
     With --id, the message moves even if earlier dead letters of its group remain. The command fails
     if a consumer holds that message. The SQS ID of a message is not accepted.
@@ -349,3 +355,8 @@ def redrive(
         [row | {"moved": row["messages"]}],
         always_json=as_json,
     )
+    if row["status"] == "incomplete":
+        raise click.ClickException(
+            "The redrive ended early, because it had to skip too many other messages in "
+            f"{terminal.escape(row['queue'])}. Redrive or remove those first, or use --id."
+        )

@@ -137,7 +137,10 @@ export class QueueDetail {
       { title: `Move the dead letters back ${destination}?`, text, action: "Move messages" },
       path(this.name, "/redrive"), { method: "POST" },
       ({ status, messages, remaining, queue }) => {
-        const rest = status === "redriving" ? ". The move continues." : remaining ? `, which leaves ${formatNumber(remaining)} in ${queue}` : "";
+        const rest = {
+          redriving: ". The move continues.",
+          incomplete: `. The move ended early, because too many other messages are ahead in ${queue}.`,
+        }[status] ?? (remaining ? `, which leaves ${formatNumber(remaining)} in ${queue}` : "");
         return `Moved ${pluralize(messages, "dead letter")} back ${destination}${rest}`;
       },
     );

@@ -263,6 +263,9 @@ async def test_dead_letters_can_be_handled_one_by_one(cluster: Cluster) -> None:
     for command in ("redrive", "purge"):
         for invalid_id in ("", ".", ".."):
             assert (await run(cluster, command, "single.dead", "--id", invalid_id)).exit_code == 2
+        ids = [f"--id={letter['id']}" for letter in letters[:2]]
+        result = await run(cluster, command, "single.dead", *ids)
+        assert (result.exit_code, "one command for each ID" in result.output) == (2, True)
         result = await run(cluster, command, "single.dead", "--id", letters[0]["source_id"])
         assert (result.exit_code, "Message not found" in result.output) == (1, True)
     [purged] = await rows(cluster, "purge", "single.dead", "--id", letters[1]["id"])
@@ -282,6 +285,17 @@ async def test_redrive_warns_only_if_neither_queue_exists(cluster: Cluster) -> N
         await rows(cluster, "create", created)
         assert (await rows(cluster, "redrive", name))[0]["moved"] == 0
         assert "warning" not in (await run(cluster, "redrive", name)).stderr
+
+
+async def test_incomplete_redrive_fails(cluster: Cluster) -> None:
+    await rows(cluster, "create", "buried")
+    async with cluster.client(0) as client:
+        for _ in range(11):
+            await client.post("/produce", {"queue": "buried.dead", "messages": [{"body": 0}] * 1000})
+    result = await run(cluster, "redrive", "buried", "--json")
+    assert (result.exit_code, json.loads(result.stdout)["status"]) == (1, "incomplete")
+    assert "too many other messages in buried.dead" in result.stderr
+    await rows(cluster, "delete", "buried.dead", "--yes")
 
 
 async def test_slow_redrive_ignores_the_letters_of_other_sources(

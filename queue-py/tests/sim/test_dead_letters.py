@@ -127,6 +127,30 @@ def test_limit_of_a_redrive_holds_across_a_failover(tmp_path: Path) -> None:
     run_script(tmp_path, script)
 
 
+@pytest.mark.parametrize(
+    ("foreign", "status", "moved"), [(10_000, "redriven", 3), (11_000, "incomplete", 0)]
+)
+def test_redrive_behind_foreign_letters(
+    tmp_path: Path, foreign: int, status: str, moved: int
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        provenance = b'"source_id":"x","source":"mails","reason":"max_deliveries"'
+        for _ in range(foreign // 1000):
+            await cluster.produce("jobs.dead", *range(1000), provenance=provenance)
+        await add_letters(cluster, 3)
+        result = await cluster.call(Redrive("jobs.dead", "jobs"))
+        stats = await cluster.call(ShowQueue("jobs.dead"))
+        assert (result["status"], result["messages"]) == (status, moved)
+        assert stats["redrive"] == {"status": status, "messages": moved}
+        # A redrive of all sources skips nothing.
+        await cluster.call(Redrive("jobs.dead"))
+        await cluster.sleep(10)
+        assert bodies(await cluster.consume("jobs")) == [0, 1, 2]
+        assert (await cluster.call(ShowQueue("jobs.dead")))["redrive"]["status"] == "redriven"
+
+    run_script(tmp_path, script, nodes=1)
+
+
 def test_reasons_of_the_client(tmp_path: Path) -> None:
     explicit = {"x" * 2_000_000: "x" * 200, 'a\ud800\0\n"é': 'a?\0\n"é', "": None}
 

@@ -401,7 +401,7 @@ class DeadLetterMover:
         progress = _RedriveProgress()
         running = self._node.spawn(self._redrive(op.queue, task, progress))
         await asyncio.wait({running}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
-        status = "redriven" if running.done() and not leader.ended else "redriving"
+        status = progress.final_status if running.done() and not leader.ended else "redriving"
         if task.only is not None and status == "redriven" and not progress.moved:
             return _IN_FLIGHT
         body = {
@@ -416,9 +416,10 @@ class DeadLetterMover:
 
     def redrive_stats(self, queue: str) -> dict[str, object]:
         """Return the field `redrive` of a dead-letter queue's statistics, if there was one."""
-        progress = self._progress.get(queue)
-        status = "redriving" if queue in self.redriving else "redriven"
-        return {"redrive": {"status": status, "messages": progress.moved}} if progress else {}
+        if (progress := self._progress.get(queue)) is None:
+            return {}
+        status = "redriving" if queue in self.redriving else progress.final_status
+        return {"redrive": {"status": status, "messages": progress.moved}}
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
         """Resume the moves that the previous leader recorded in `notes` but did not finish."""
@@ -475,8 +476,8 @@ class DeadLetterMover:
         """Move the next batch of dead letters back.
 
         Returns:
-            True on progress, False if the caller should retry after a delay, or None if no messages
-            are left.
+            True on progress, False if the caller should retry after a delay, or None if the redrive
+            has ended.
         """
         leader = self._leader
         table = leader.machine.queues.table
@@ -495,9 +496,11 @@ class DeadLetterMover:
         candidates = [entry for entry in ready if entry.lsn not in skipped and entry.lsn <= upto]
         skipped.update(entry.lsn for entry in ready if entry.lsn > upto)
         batch = _select_batch(candidates[:limit], queue)
-        if is_stuck := len(skipped) > _MAX_SKIPPED:
+        if not batch:
+            return None
+        if len(skipped) > _MAX_SKIPPED:
             log_limit(f"ended a redrive that had skipped {_MAX_SKIPPED} messages")
-        if not batch or is_stuck:
+            progress.final_status = "incomplete"
             return None
         bodies = await leader.reader.bodies(batch)
         if bodies is None:
@@ -578,6 +581,8 @@ class _RedriveProgress(msgspec.Struct):
     """The number of messages that a redrive has moved, and its backoff state."""
 
     moved: int = 0
+    final_status: str = "redriven"
+    """The status once the redrive has ended. It is `incomplete` if `_MAX_SKIPPED` ended it."""
     missing: set[str] = set()
     """The source queues that were deleted. Their dead letters stay where they are."""
     rejection_status: int = 0
