@@ -25,6 +25,7 @@ MODIFIED_KEY: Final = "LastModifiedTimestamp"
 MAX_TAGS: Final = 50
 MAX_VALUE_CHARS: Final = 20_480
 MAX_RECEIVE_COUNT: Final = 1000
+MAX_SOURCE_QUEUES: Final = 10
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,80}", re.ASCII)
 _INTEGER: Final = re.compile(r"\d{1,10}", re.ASCII)
 _FIFO_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,75}\.fifo", re.ASCII)
@@ -134,6 +135,29 @@ def validate(queue: str, attributes: Mapping[str, str]) -> None:
             raise _invalid_attribute_value(name)
     if attributes.get("FifoQueue") == "false" and queue.endswith(".fifo"):
         raise _invalid_attribute_value("FifoQueue")
+
+
+def check_change(requested: Mapping[str, str], stored: Mapping[str, str]) -> None:
+    """Raise `SqsError` if SQS would not apply validated attributes on top of the `stored` ones.
+
+    Earlier releases accepted such attributes, so these rules do not apply to stored attributes or
+    to a file of declarations.
+    """
+    policy = requested.get("RedriveAllowPolicy", "")
+    if len(parse_redrive_allow_policy(policy).sourceQueueArns or ()) > MAX_SOURCE_QUEUES:
+        reason = f"sourceQueueArns can have up to {MAX_SOURCE_QUEUES} queues. Use allowAll instead."
+        raise invalid_value(policy, "RedriveAllowPolicy", reason)
+    merged = {**stored, **requested}
+    if (
+        requested.keys() & {"DeduplicationScope", "FifoThroughputLimit"}
+        and merged.get("FifoThroughputLimit") == "perMessageGroupId"
+        and merged.get("DeduplicationScope") != "messageGroup"
+    ):
+        raise SqsError(
+            "InvalidAttributeValue",
+            "Invalid value for the parameter FifoThroughputLimit. Reason: perMessageGroupId is "
+            "allowed only when DeduplicationScope is messageGroup.",
+        )
 
 
 def unknown_attribute(name: str) -> SqsError:

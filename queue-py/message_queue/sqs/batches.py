@@ -53,11 +53,11 @@ def error_entry(entry_id: str, error: SqsError) -> ErrorEntry:
     return ErrorEntry(entry_id, error.code, error.message, error.status < 500)
 
 
-def check_total_size(sizes: Iterable[int]) -> None:
+def check_total_size(sizes: Iterable[int], max_bytes: int = MAX_MESSAGE_BYTES) -> None:
     """Raise `SqsError` if the messages of a batch are together larger than one may be."""
     size = sum(sizes)
-    if size > MAX_MESSAGE_BYTES:
-        raise batch_too_long(MAX_MESSAGE_BYTES, size)
+    if size > max_bytes:
+        raise batch_too_long(max_bytes, size)
 
 
 def check_entries(entries: Sequence[BatchEntry], action: str) -> None:

@@ -71,8 +71,8 @@ class QueueOptions(Struct, frozen=True):
     dedupe_by_content: bool = False
     dedupe_per_group: bool = False
     visibility_ms: int = DEFAULT_VISIBILITY_MS
-    allows_any_character: bool = False
-    """Whether a body may contain control characters, as in SNS."""
+    allows_any_text: bool = False
+    """Whether a body may be empty or contain control characters, as in SNS."""
     max_attributes: int = MAX_ATTRIBUTES
 
 
@@ -106,9 +106,9 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     """Validate a `SendMessage` request and convert it. Raise `SqsError` if SQS would reject it."""
     text = params.MessageBody
     body = text.encode()
-    if not text:
-        raise missing_parameter("MessageBody")
-    if not options.allows_any_character:
+    if not options.allows_any_text:
+        if not text:
+            raise missing_parameter("MessageBody")
         _check_characters(body)
     size, delay_ms = len(body), options.delay_ms
     if params.DelaySeconds is not None:

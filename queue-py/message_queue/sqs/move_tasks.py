@@ -51,7 +51,7 @@ MAX_TASKS: Final = 10
 MAX_RATE: Final = 500
 BATCH_SIZE: Final = 500
 STEP_INTERVAL_S: Final = 1.0
-SAVE_INTERVAL_S: Final = 5.0
+"""The pause after a step of a limited or stalled task, and the least time between two saves."""
 STALE_AFTER_S: Final = 30.0
 """A running task whose state has not been saved for this long is considered failed."""
 MAX_STALLED_STEPS: Final = 30
@@ -181,23 +181,23 @@ class MoveTaskActions:
         The task moves only as many messages as the queue held at its start. Messages that fail
         again return to the dead-letter queue, and would otherwise circulate forever.
         """
-        saved_s = time()
+        saved_s = 0.0
         stalled_steps_left = MAX_STALLED_STEPS
         try:
             while task.status == "RUNNING":
+                settings = (await self._cache.stats(queue))["settings"]
+                if (settings.get("sqs") or {}).get(attributes.CANCELED_TASK_KEY) == task.id:
+                    task.status = "CANCELLED"
+                    break
                 limit = min(task.rate or BATCH_SIZE, task.to_move - task.moved)
                 moved, stall_reason = (
                     await self._move(queue, task, limit, patterns) if limit else (0, "")
                 )
                 task.moved += moved
                 stalled_steps_left = MAX_STALLED_STEPS if moved else stalled_steps_left - 1
-                stats = await self._cache.stats(queue)
-                sqs_settings = stats["settings"].get("sqs") or {}
-                if sqs_settings.get(attributes.CANCELED_TASK_KEY) == task.id:
-                    task.status = "CANCELLED"
-                elif task.moved >= task.to_move:
+                if task.moved >= task.to_move:
                     task.status = "COMPLETED"
-                elif not moved and not stall_reason and stats["ready"]:
+                elif not moved and not stall_reason and (await self._cache.stats(queue))["ready"]:
                     # The remaining messages have no source, because a client sent them here
                     # directly.
                     task.status, task.reason = "FAILED", "CouldNotDetermineMessageSource"
@@ -205,7 +205,8 @@ class MoveTaskActions:
                     task.status = "COMPLETED"
                 elif not stalled_steps_left:
                     task.status, task.reason = "FAILED", stall_reason
-                elif time() - saved_s > SAVE_INTERVAL_S:
+                elif time() - saved_s >= STEP_INTERVAL_S:
+                    # Any node may list or cancel the task, and reports the saved count.
                     saved_s = time()
                     await self._save_progress(queue, task)
                 if task.status == "RUNNING" and (task.rate or not moved):

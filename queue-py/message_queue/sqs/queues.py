@@ -79,7 +79,9 @@ class QueueActions:
             or attributes.changes_queue(requested, stats, request.region)
         )
         if changes and request.may_store("write", is_change=is_change):
-            await self._apply_changes(request, name, requested, changes)
+            stored = attributes.from_stats(stats, request.region) if stats else {}
+            attributes.check_change(requested, stored)
+            await self._apply_changes(request, name, changes)
         request.respond({"QueueUrl": request.queue_url(name)})
 
     async def get_url(self, request: SqsRequest, params: GetQueueUrl) -> None:
@@ -121,18 +123,14 @@ class QueueActions:
             raise attributes.unknown_attribute("FifoQueue")
         is_change = attributes.changes_queue(requested, stats, request.region)
         if request.may_store("admin", is_change=is_change):
+            attributes.check_change(requested, attributes.from_stats(stats, request.region))
             changes = attributes.to_settings_changes(requested, int(time()))
-            await self._apply_changes(request, queue, requested, changes)
+            await self._apply_changes(request, queue, changes)
         request.respond({})
 
     async def _apply_changes(
-        self,
-        request: SqsRequest,
-        queue: str,
-        requested: Mapping[str, str],
-        changes: Mapping[str, Any],
+        self, request: SqsRequest, queue: str, changes: Mapping[str, Any]
     ) -> None:
-        attributes.parse_redrive_allow_policy(requested.get("RedriveAllowPolicy", ""))
         if changes.get("dead_letter") is not None:
             await self._check_dead_letter_target(request, queue, changes["dead_letter"])
         protections.warn_if_requested(f"queue {queue}", changes.get("sqs", {}))
@@ -193,7 +191,7 @@ class QueueActions:
     ) -> None:
         is_change = attributes.differs(stats["settings"].get("sqs") or {}, changes)
         if request.may_store("admin", is_change=is_change):
-            await self._apply_changes(request, stats["queue"], {}, {"sqs": changes})
+            await self._apply_changes(request, stats["queue"], {"sqs": changes})
 
     # --- Purging and deleting ---------------------------------------------------------------------
 

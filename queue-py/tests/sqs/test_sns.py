@@ -375,6 +375,26 @@ def test_subjects_and_messages_follow_the_rules_of_sns(sns: Any, sqs: Any) -> No
             sns.publish(TopicArn=topic, Subject=f"a{character}b", Message="a")
 
 
+def test_message_structure_allows_empty_texts_but_no_duplicate_keys(sns: Any, sqs: Any) -> None:
+    topic = sns.create_topic(Name="structure")["TopicArn"]
+    subscribe(sns, sqs, topic, "structure")
+    subscribe(sns, sqs, topic, "structure-raw", RawMessageDelivery="true")
+    for message, reason in (
+        ('{"default": "a", "sqs": "b", "sqs": "c"}', "Duplicate keys"),
+        ('{"default": "a", "\\u0064efault": "a"}', "Duplicate keys"),
+        ('[["default", "a"]]', "failed to parse"),
+        ('{"default": "a", "email": NaN}', "failed to parse"),
+    ):
+        with pytest.raises(sns.exceptions.InvalidParameterException, match=reason):
+            sns.publish(TopicArn=topic, MessageStructure="json", Message=message)
+    with pytest.raises(sns.exceptions.InvalidParameterException, match="Empty message"):
+        sns.publish(TopicArn=topic, Message="")
+    for message in ('{"default": "a", "sqs": ""}', '{"default": ""}'):
+        sns.publish(TopicArn=topic, MessageStructure="json", Message=message)
+        assert json.loads(receive(sqs, "structure", 1)[0]["Body"])["Message"] == ""
+        assert receive(sqs, "structure-raw", 1)[0]["Body"] == ""
+
+
 def test_topic_limits_its_message_size_and_tags(sns: Any) -> None:
     attributes = {"MaximumMessageSize": "1024", "TracingConfig": "PassThrough"}
     tags = [{"Key": str(number), "Value": ""} for number in range(51)]
@@ -384,6 +404,11 @@ def test_topic_limits_its_message_size_and_tags(sns: Any) -> None:
     sns.publish(TopicArn=topic, Message="x" * 1024)
     with pytest.raises(sns.exceptions.InvalidParameterException, match="1024"):
         sns.publish(TopicArn=topic, Message="x" * 1025)
+    entries = [{"Id": name, "Message": "x" * 512} for name in "abc"]
+    batch = sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries[:2])
+    assert len(batch["Successful"]) == 2
+    with pytest.raises(sns.exceptions.BatchRequestTooLongException, match="1024"):
+        sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)
     for size in ("1023", "1048577", "many"):
         with pytest.raises(sns.exceptions.InvalidParameterException, match="MaximumMessageSize"):
             sns.create_topic(Name="invalid", Attributes={"MaximumMessageSize": size})

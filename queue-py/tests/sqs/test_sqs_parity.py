@@ -32,6 +32,7 @@ import asyncio
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urlencode
@@ -199,6 +200,70 @@ def test_deleted_queue_is_not_created_again(cluster: Cluster, sqs: Any) -> None:
     until_blocking(lambda: status() != "RUNNING")
     assert status() == "FAILED"
     assert "QueueUrls" not in sqs.list_queues(QueueNamePrefix="gone")
+
+
+def test_canceled_move_task_reports_its_progress(cluster: Cluster, sqs: Any) -> None:
+    dead_url, target_url = create(sqs, "halted-dead"), create(sqs, "halted-target")
+    create(sqs, "halted", "halted-dead")
+    messages = [{"body": "a"}] * 1000
+    native_request(cluster.url(0, "/produce"), {"queue": "halted-dead", "messages": messages})
+    handle = sqs.start_message_move_task(
+        SourceArn=queue_arn("halted-dead"),
+        DestinationArn=queue_arn("halted-target"),
+        MaxNumberOfMessagesPerSecond=10,
+    )["TaskHandle"]
+
+    def count(url: str) -> int:
+        return int(attributes_of(sqs, url)["ApproximateNumberOfMessages"])
+
+    def task() -> Any:
+        return sqs.list_message_move_tasks(SourceArn=queue_arn("halted-dead"))["Results"][0]
+
+    until_blocking(lambda: count(target_url) >= 20)
+    arrived = count(target_url)
+    result = sqs_client(cluster.urls[1]).cancel_message_move_task(TaskHandle=handle)
+    reported = result["ApproximateNumberOfMessagesMoved"]
+    until_blocking(lambda: task()["Status"] == "CANCELLED")
+    moved = task()["ApproximateNumberOfMessagesMoved"]
+    assert arrived - 10 <= reported <= moved  # One step may not have been saved yet.
+    assert (count(target_url), count(dead_url)) == (moved, 1000 - moved)
+
+
+def test_throughput_per_group_needs_deduplication_per_group(sqs: Any) -> None:
+    limit = {"FifoThroughputLimit": "perMessageGroupId"}
+    for scope in ({}, {"DeduplicationScope": "queue"}):
+        with pytest.raises(ClientError, match="only when DeduplicationScope"):
+            create(sqs, "fast.fifo", **FIFO, **limit, **scope)
+    url = create(sqs, "fast.fifo", **FIFO)
+    with pytest.raises(sqs.exceptions.InvalidAttributeValue):
+        sqs.set_queue_attributes(QueueUrl=url, Attributes=limit)
+    sqs.set_queue_attributes(QueueUrl=url, Attributes={"DeduplicationScope": "messageGroup"})
+    sqs.set_queue_attributes(QueueUrl=url, Attributes=limit)
+    with pytest.raises(sqs.exceptions.InvalidAttributeValue):
+        sqs.set_queue_attributes(QueueUrl=url, Attributes={"DeduplicationScope": "queue"})
+
+
+def allow_policy(sources: int) -> str:
+    arns = [queue_arn(f"source{number}") for number in range(sources)]
+    return json.dumps({"redrivePermission": "byQueue", "sourceQueueArns": arns})
+
+
+def test_allow_policy_names_up_to_ten_queues(sqs: Any) -> None:
+    with pytest.raises(ClientError, match="up to 10 queues"):
+        create(sqs, "choosy", RedriveAllowPolicy=allow_policy(11))
+    url = create(sqs, "choosy", RedriveAllowPolicy=allow_policy(10))
+    with pytest.raises(ClientError, match="up to 10 queues"):
+        sqs.set_queue_attributes(QueueUrl=url, Attributes={"RedriveAllowPolicy": allow_policy(11)})
+
+
+def test_attributes_that_an_earlier_release_accepted_keep_working(tmp_path: Path) -> None:
+    stored = {"RedriveAllowPolicy": allow_policy(11), "FifoThroughputLimit": "perMessageGroupId"}
+    path = tmp_path / "queues.json"
+    path.write_text(json.dumps({"queues": {"old.fifo": {"sqs": stored}}}), "utf-8")
+    with sqs_cluster(tmp_path, 1, f"--queues_file={path}") as cluster:
+        sqs = sqs_client(cluster.urls[0])
+        sqs.set_queue_attributes(QueueUrl="old.fifo", Attributes={"VisibilityTimeout": "5"})
+        assert stored.items() <= attributes_of(sqs, "old.fifo").items()
 
 
 def test_policies_may_omit_optional_fields(sqs: Any) -> None:

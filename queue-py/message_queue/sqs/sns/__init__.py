@@ -3,7 +3,7 @@
 ## Supported features
 
 * Creating, listing, tagging and deleting standard and FIFO topics, with
-  `ContentBasedDeduplication`, `FifoThroughputScope` and `MaximumMessageSize` (1 MiB by default).
+  `ContentBasedDeduplication`, `FifoThroughputScope` and `MaximumMessageSize`.
 * Subscriptions with the `sqs` protocol for an existing queue, with `RawMessageDelivery` and a
   `FilterPolicy` on the message attributes or the body.
 * `Publish` and `PublishBatch`, with `Subject`, `MessageStructure`, up to 100 message attributes,
@@ -17,6 +17,8 @@ rejected with an error that names it.
 
 ## Differences from SNS
 
+* `MaximumMessageSize` is 1 MiB by default, where SNS has 256 KiB. As in SNS, it limits a message
+  and the total of a batch.
 * Filters compare numbers exactly, instead of to five decimal places.
 * A raw copy keeps all its message attributes, where SNS drops a copy that has more than ten.
 * A FIFO topic returns no `SequenceNumber`.

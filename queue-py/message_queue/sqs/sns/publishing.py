@@ -7,6 +7,7 @@ The core therefore builds no envelope.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from hashlib import sha256
@@ -79,8 +80,8 @@ class PublishActions:
         """Handle `PublishBatch`. The valid entries are stored atomically."""
         topic, entries = request.topic_name(params.TopicArn), params.PublishBatchRequestEntries
         check_entries(entries, "Publish")
-        check_total_size(map(_size_bytes, entries))
         options, topic_arn = await self._load_options(topic, entries), request.topic_arn(topic)
+        check_total_size(map(_size_bytes, entries), options.max_bytes)
         if options.is_fifo and not all(entry.MessageGroupId for entry in entries):
             text = "Invalid parameter: The MessageGroupId parameter is required for FIFO topics"
             raise SqsError("InvalidParameter", text)  # This fails the whole batch.
@@ -109,15 +110,15 @@ class PublishActions:
         """Return a topic's rules for sizes, groups and deduplication."""
         is_fifo = topic.endswith(".fifo")
         attributes = {}
-        # No attribute affects a small message to a standard topic, which saves a round trip.
-        if is_fifo or max(map(_size_bytes, messages)) > MIN_MESSAGE_LIMIT_BYTES:
+        # No attribute affects a small request to a standard topic, which saves a round trip.
+        if is_fifo or sum(map(_size_bytes, messages)) > MIN_MESSAGE_LIMIT_BYTES:
             attributes = (await execute(self._service, ShowTopic(topic)))["attributes"]
         return QueueOptions(
             is_fifo,
             max_bytes=int(attributes.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
             dedupe_by_content=attributes.get("ContentBasedDeduplication") == "true",
             dedupe_per_group=attributes.get("FifoThroughputScope") == "MessageGroup",
-            allows_any_character=True,
+            allows_any_text=True,
             max_attributes=MAX_ATTRIBUTES,
         )
 
@@ -140,7 +141,7 @@ def _prepare(
 ) -> Publication:
     """Validate a message and build both its forms, or raise `SqsError`."""
     text = _select_text(params)
-    if not text:
+    if not params.Message:  # With `MessageStructure`, the text itself may be empty.
         raise invalid("Message", "Empty message")
     if params.Subject is not None and not (
         0 < len(params.Subject) <= MAX_SUBJECT_CHARS
@@ -211,9 +212,14 @@ def _select_text(params: Notification) -> str:
         return params.Message
     if params.MessageStructure != "json":
         raise invalid("MessageStructure", "The value must be json.")
-    texts = _decode_or_none(params.Message)
-    if not isinstance(texts, dict):
-        raise invalid("Message Structure", "JSON message body failed to parse")
+    try:
+        texts = msgspec.json.decode(params.Message, type=dict[str, Any])
+        # msgspec is the stricter parser, but it hides duplicate keys.
+        pairs = json.loads(params.Message, object_pairs_hook=list)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        raise invalid("Message Structure", "JSON message body failed to parse") from None
+    if len(pairs) > len(texts):
+        raise invalid("Message Structure", "Duplicate keys in JSON message body")
     if not isinstance(texts.get("default"), str):
         raise invalid("Message Structure", "No default entry in JSON message body")
     text: str = texts["sqs"] if isinstance(texts.get("sqs"), str) else texts["default"]
@@ -227,12 +233,8 @@ def _filter_value(value: AttributeValue) -> object:
         return int(text) if text.lstrip("-").isdecimal() and len(text) < 40 else float(text)
     if value.DataType != "String.Array":
         return text
-    items = _decode_or_none(text)
-    return [] if items is None else items  # SNS accepts invalid JSON, which matches no value.
-
-
-def _decode_or_none(text: str) -> Any:
     try:
-        return msgspec.json.decode(text)
+        items = msgspec.json.decode(text)
     except (msgspec.MsgspecError, RecursionError):
-        return None
+        return []  # SNS accepts invalid JSON, which matches no value.
+    return [] if items is None else items
