@@ -353,9 +353,11 @@ class Backlog:
         return self._head
 
     def oldest(self) -> int | None:
-        """Return the smallest LSN of any priority."""
-        firsts = [self.first(priority)[0] for priority, level in enumerate(self._levels) if level]
-        return min(firsts, default=None)
+        """Return the smallest LSN of any priority. O(1) unless there are several priorities."""
+        if (head := self.head()) is None:
+            return None
+        lower = [self.first(priority)[0] for priority in range(head[0]) if self._levels[priority]]
+        return min([head[1], *lower])
 
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
         """Yield (chunk base LSN, priority, bits) for the messages up to an LSN, in order."""
