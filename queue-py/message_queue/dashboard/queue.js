@@ -1,4 +1,4 @@
-// The queue's dashboard. It shows the ring, the queues and the topics, or the details of the queue named in the URL fragment.
+// The queue's dashboard. It shows the queues, the ring and the topics, or the details of the queue named in the URL fragment.
 
 import { History } from "./charts.js";
 import {
@@ -199,6 +199,6 @@ draw(() => html`
     <${Stale} when=${live.readiness.hasResult && !live.readiness.isSilent && !live.readiness.isReady} reason="this node is not ready, so its view may be outdated">
       ${detail?.render(nameOf, send) ?? html`
         <${Traffic} history=${history} scope="Cluster" depths=${[{ label: "Stored", value: "messages" }]} />
-        <${RingAndNodes} /><${Queues} />${topics.render()}`}
+        <${Queues} /><${RingAndNodes} />${topics.render()}`}
     <//>
   <//>`);

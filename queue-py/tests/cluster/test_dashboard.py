@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from queue_support.nodes import MAIN, wait_until_balanced
+from queue_support.nodes import MAIN, queue_cluster, wait_until_balanced
 from queue_support.ring_cluster import INITIAL_NODES, bootstrapped, get_ring, post_with_retry
 from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Cluster, NodeView, Reply
@@ -132,6 +132,29 @@ async def test_queue_list_sorts_and_searches_on_phone(visitor: Visitor, cluster:
     await expect(page.locator("pre").first).to_contain_text("the end")
     await page.get_by_role("button", name="Show more").click()
     await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_queues_are_on_the_first_screen_above_the_ring(
+    visitor: Visitor, tmp_path: Path, nodes: int
+) -> None:
+    from playwright.async_api import expect
+
+    async with queue_cluster(tmp_path, size=nodes) as cluster:
+        page = await visitor.open(cluster.url(0, "/"), size=(1366, 768))
+        rows = page.get_by_role("table", name="queues").locator("tbody tr")
+        for numbers in (range(3), range(3, 120)):
+            for number in numbers:
+                await post_with_retry(cluster, 0, "/produce", {"queue": f"q{number}", "body": 1})
+            await expect(page.get_by_text(f"in {numbers.stop} queues")).to_be_visible()
+            await expect(page.locator(".chart")).to_have_count(2)
+            await expect(rows.nth(2)).to_be_in_viewport(ratio=1)
+            last_row = await rows.last.bounding_box()
+            ring = await page.locator("svg.ring").bounding_box()
+            assert last_row is not None
+            assert ring is not None
+            assert ring["y"] > last_row["y"] + last_row["height"]
+        await visitor.close()  # Close the page before the nodes stop.
 
 
 async def test_queues_are_reloaded_only_after_changes(visitor: Visitor, cluster: Cluster) -> None:
