@@ -289,9 +289,10 @@ async def test_redrive_warns_only_if_neither_queue_exists(cluster: Cluster) -> N
 
 async def test_incomplete_redrive_fails(cluster: Cluster) -> None:
     await rows(cluster, "create", "buried")
+    batch = {"queue": "buried.dead", "messages": [{"body": 0}] * 1000}
     async with cluster.client(0) as client:
         for _ in range(11):
-            await client.post("/produce", {"queue": "buried.dead", "messages": [{"body": 0}] * 1000})
+            await client.post("/produce", batch)
     result = await run(cluster, "redrive", "buried", "--json")
     assert (result.exit_code, json.loads(result.stdout)["status"]) == (1, "incomplete")
     assert "too many other messages in buried.dead" in result.stderr
