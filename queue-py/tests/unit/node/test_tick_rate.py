@@ -28,6 +28,7 @@ class FakeCore:
         self.ticked = asyncio.Event()
         self.ticks = 0
         self.reachability = SimpleNamespace(silent=frozenset())
+        self.replicas: dict[int, object] = {}
 
     def tick(self, _now_ms: int, _busy: object) -> Effects:
         self.ticks += 1
