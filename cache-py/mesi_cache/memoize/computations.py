@@ -347,6 +347,7 @@ class Computations:
 
         for computation in served:
             computation.overdue_s = now_s() + _rerun_delay_s(call, writer.claim)
+        # With `create_task`, an eager task factory could finish the run before `run` is assigned.
         run = asyncio.Task(run_and_close())
         self._runs.add(run)
         run.add_done_callback(finish)
