@@ -114,9 +114,11 @@ _PER_QUEUE = {
     "arrivals": ("arrived", 1),
     "acks": ("acked", 1),
     "failures": ("failed", 1),
+    "expired_leases": ("expired", 1),
     "consumers": ("consumers", 1),
     "oldest_age_seconds": ("due_age_ms", 1000),
     "stalled_seconds": ("stalled_ms", 1000),
+    "job_age_seconds": ("job_age_ms", 1000),
 }
 """For each metric, the key in a queue's statistics and the divisor that converts its unit."""
 _GAUGES = frozenset(
@@ -132,6 +134,7 @@ _GAUGES = frozenset(
         "consumers",
         "oldest_age_seconds",
         "stalled_seconds",
+        "job_age_seconds",
         "pending",
     }
 )
@@ -140,11 +143,14 @@ _DESCRIPTIONS = {
     "arrivals": "messages stored in the queue",
     "acks": "acks of the queue's messages",
     "failures": "nacks and expired leases of the queue's messages",
+    "expired_leases": "expired leases of the queue's messages",
     "consumers": "consumers that wait for a message of the queue or hold one",
     "oldest_age_seconds": "how long the queue's oldest message has been due. A producer's delay "
     "does not count",
     "stalled_seconds": "how long the queue has had ready messages but no ack. A failover resets "
     "it. Delayed messages and dead letters without a consumer do not count",
+    "job_age_seconds": "how long the queue's oldest running job has run. Time in a prefetch buffer "
+    "does not count. A failover can reset it",
     "copies_dropped": "messages of a topic that never reached a subscribed queue. After a purge or "
     "an unsubscribe, this includes pending messages that the filter would have skipped",
 }

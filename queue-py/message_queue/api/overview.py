@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from heapq import nlargest, nsmallest
 from itertools import islice
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from time import monotonic, thread_time
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
@@ -25,6 +25,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from message_queue.api.access import Access, Scope
 from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
+from message_queue.core.delivery.diagnosis import GROWING_BACKLOG
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
@@ -97,7 +98,8 @@ class Overview(Struct, forbid_unknown_fields=True):
         missing: The reason for each node that did not respond, by its ID. Example: {"nodeB": "no
             answer in time"}
         cpu_ms: The most CPU time that any one node spent on the request. Example: 0.4
-        stalled: Up to three of the queues that have stalled longest. `search` does not apply.
+        stalled: Up to three of the queues that have stalled longest. Those whose `cause` reports
+            stuck work come first, even if their `stalled_ms` is 0. `search` does not apply.
     """
 
     queues: list[QueueSummary]
@@ -108,9 +110,14 @@ class Overview(Struct, forbid_unknown_fields=True):
     stalled: list[QueueSummary] | UnsetType = UNSET
 
     def add_stalled(self, queues: Iterable[QueueSummary]) -> None:
-        """Keep the queues that have stalled longest in `stalled`."""
-        if candidates := [queue for queue in (*(self.stalled or ()), *queues) if queue.stalled_ms]:
-            self.stalled = nlargest(MAX_STALLED, candidates, key=attrgetter("stalled_ms"))
+        """Keep the queues that are stuck or have stalled longest in `stalled`."""
+        if candidates := [q for q in (*(self.stalled or ()), *queues) if any(_stall_rank(q))]:
+            self.stalled = nlargest(MAX_STALLED, candidates, key=_stall_rank)
+
+
+def _stall_rank(queue: QueueSummary) -> tuple[bool, int]:
+    """Return whether a queue's cause reports stuck work, and for how long the queue has stalled."""
+    return bool(queue.cause and not queue.cause.startswith(GROWING_BACKLOG)), queue.stalled_ms or 0
 
 
 def depth(queue: QueueSummary) -> int:

@@ -5,6 +5,7 @@ import { formatDuration, html, pluralize } from "./kit.js";
 
 const STALLED_MS = 30_000;
 const MAX_STALLED = 3; // As in api/overview.py.
+const GROWING_BACKLOG = "There are more arrivals than acks"; // As in core/delivery/diagnosis.py.
 
 /** `ring` is the response of GET /ring, `nodes` that of GET /nodes, and `isReady` the result of GET /readyz. */
 export function assessHealth(ring, nodes, isReady) {
@@ -39,12 +40,20 @@ export function assessHealth(ring, nodes, isReady) {
   return isReady ? { level: "healthy", reason: "All queues are served, and every node is reachable." } : undefined;
 }
 
-/** Describe the queues whose ready messages get no acks. `stalled` is that field of GET /overview. */
+/** Return whether a queue's row reports stuck work. A queue without a consumer first gets time to find one. */
+function isStuck({ cause, stalled_ms }) {
+  return cause && !cause.startsWith(GROWING_BACKLOG) && (!cause.startsWith("No consumer") || stalled_ms >= STALLED_MS);
+}
+
+/** Describe the queues whose work is stuck. `stalled` is that field of GET /overview. */
 export function findProblems(stalled = [], openQueue) {
-  const stuck = stalled.filter((queue) => queue.stalled_ms >= STALLED_MS);
+  const stuck = stalled.filter(isStuck);
   const others = stuck.length === MAX_STALLED ? " Further queues may be waiting." : "";
+  const describe = (queue) => (queue.stalled_ms >= STALLED_MS
+    ? `has ${pluralize(queue.ready, "ready message")}, and has had no ack for ${formatDuration(queue.stalled_ms)}`
+    : "has stuck work");
   return stuck.map((queue) => ({
-    reason: html`${queueLink(queue.queue)} has ${pluralize(queue.ready, "ready message")}, and has had no ack for ${formatDuration(queue.stalled_ms)}. ${queue.queue !== openQueue && queue.cause}`, // The open queue shows its own cause.
+    reason: html`${queueLink(queue.queue)} ${describe(queue)}. ${queue.queue !== openQueue && queue.cause}`, // The open queue shows its own cause.
     action: queue === stuck.at(-1) && `Start a consumer, or check the one that holds the queue's in-flight messages.${others}`,
   }));
 }

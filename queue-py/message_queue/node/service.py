@@ -18,7 +18,7 @@ import msgspec
 
 from message_queue.api.responses import error_response
 from message_queue.clock import monotonic_ms
-from message_queue.core.delivery.message import Settings, default_settings
+from message_queue.core.delivery.message import LEASED, Settings, default_settings
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.operations import (
     ChangeRing,
@@ -55,8 +55,8 @@ MAX_DEAD_LETTER_CHAIN = 16
 MAX_QUEUES_IN_METRICS = 100
 """A node exports per-queue metrics only for this many of its deepest queues and subscriptions.
 
-It adds as many of the queues with ready messages whose last ack is oldest, so that a short queue
-that has stalled raises an alert too.
+It adds as many of the queues with ready or leased messages whose last ack is oldest, so that a short
+queue that has stalled raises an alert too.
 """
 _peek_decoder = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
 """Bodies are left undecoded, because they can contain numbers that do not fit in a float."""
@@ -298,11 +298,13 @@ class NodeService:
         self, names: Iterable[str], queues_led: list[QueueState]
     ) -> dict[str, dict[str, Any]]:
         waiting = [
-            queue for queue in queues_led if queue.ready_count and not queue.has_dead_letters
+            queue
+            for queue in queues_led
+            if queue.counts[LEASED] or (queue.ready_count and not queue.has_dead_letters)
         ]
         stalled = nsmallest(MAX_QUEUES_IN_METRICS, waiting, key=attrgetter("activity.acked_ms"))
         return {
-            name: leader.inspector.stats(name)
+            name: leader.inspector.stats(name, for_metrics=True)
             for name in dict.fromkeys([*names, *(queue.name for queue in stalled)])
             if (leader := self._node.leaders.get(partition_of(name)))
         }

@@ -61,17 +61,17 @@ def test_hung_worker_is_named_also_after_a_failover(tmp_path, prefetch):
         await world.produce("jobs", 300)
         assert (await stats(world))["cause"] == NO_CONSUMER
         worker = start_worker(world, 1e6, prefetch=prefetch)
-        await world.sleep(20)
+        await world.sleep(32)
         before = await stats(world)
         assert (before["arrived"], before["acked"], before["failed"]) == (300, 0, 0)
-        assert before["stalled_ms"] >= 20_000
+        assert before["stalled_ms"] >= 32_000
         await world.stop(next(m for m in world.machines if m.addr == before["owner"]))
-        await world.sleep(10)
+        await world.sleep(35)
         held = (await peek(world, "state=in_flight&max=1000"))["messages"]
         (name,) = {message["consumer"] for message in held}
         assert name.endswith(f":{os.getpid()}")
         assert len(held) == prefetch
-        assert all(message["held_ms"] >= 29_000 for message in held)
+        assert all(message["held_ms"] >= 66_000 for message in held)
         for result in (before, await stats(world)):
             assert result["consumers"] == 1
             assert result["cause"].startswith(f"The consumers settle nothing: {name} has held")
@@ -153,9 +153,9 @@ def test_blocked_group_is_found_beside_a_longer_one_that_advances(tmp_path):
     async def scenario(world):
         await produce_group(world, 200, group_id="busy")
         await produce_group(world, 2, priority=9)
-        await world.request("GET", "/consume?queue=jobs")
+        await world.request("GET", "/consume?queue=jobs&visibility_ms=600000")
         start_worker(world, 0.7)
-        await world.sleep(20)
+        await world.sleep(32)
         assert (await stats(world))["cause"].startswith("A group is blocked")
 
     simulate(1, tmp_path, scenario)
@@ -184,10 +184,10 @@ def test_blocked_group_is_listed_and_explained(tmp_path, header, name):
         await produce_group(world, 200)
         owner = (await stats(world))["owner"]
         other = next(machine.addr for machine in world.machines if machine.addr != owner)
-        url = f"http://{other}/consume?queue=jobs"
+        url = f"http://{other}/consume?queue=jobs&visibility_ms=600000"
         async with aiohttp.request("GET", url, headers={"X-Consumer": header}) as response:
             first = await response.json()
-        await world.sleep(6)
+        await world.sleep(31)
         assert (await stats(world))["cause"].startswith(f"A group is blocked: {name} has held")
         page = await peek(world, "max=1000")
         assert [message["body"] for message in page["messages"]] == list(range(1, 200))

@@ -2,10 +2,33 @@
 
 from __future__ import annotations
 
+from heapq import nlargest
+
 from msgspec import Struct
+
+from message_queue.core.operations import Ticket
 
 WINDOW_MS = 30_000
 """The minimum time between two samples of the counters."""
+PROGRESS_RETENTION_MS = 600_000
+"""How long a consumer's last ack or nack is remembered."""
+MAX_PROGRESS_ENTRIES = 10_000
+"""The number of entries in `Activity.progress` that survive a sample. A consumer has two."""
+
+ConsumerKey = tuple[str, int | None]
+"""The `name` and the `consumer` of a `Ticket`. None stands for all consumers with that name."""
+
+
+def consumer_key(ticket: Ticket | None) -> ConsumerKey:
+    """Return the key of a lease's consumer. HTTP clients with the same name share a key."""
+    return (ticket.name, ticket.consumer) if ticket is not None else ("", 0)
+
+
+class Progress(Struct, frozen=True, gc=False):
+    """The last message that a consumer has acked or nacked."""
+
+    leased_ms: int
+    settled_ms: int
 
 
 class Sample(Struct, frozen=True, gc=False):
@@ -15,6 +38,11 @@ class Sample(Struct, frozen=True, gc=False):
     arrived: int = 0
     acked: int = 0
     failed: int = 0
+    expired: int = 0
+    progress: dict[ConsumerKey, Progress] = {}
+
+
+_NO_SAMPLE = Sample()
 
 
 class Activity(Struct, gc=False):
@@ -25,23 +53,69 @@ class Activity(Struct, gc=False):
     acked: int = 0
     failed: int = 0
     """The number of nacks and expired leases."""
+    expired: int = 0
+    """The number of expired leases."""
     acked_ms: int = 0
     """When the last ack committed."""
     nacked_ms: int = 0
     """When the last nack arrived."""
     timed_acks: int = 0
     """The value of `acked` at `acked_ms`."""
-    window_start: Sample = Sample()
+    untimed: dict[ConsumerKey, int] = {}
+    """The `leased_ms` of each consumer's last ack or nack, until `update` records its time."""
+    progress: dict[ConsumerKey, Progress] = {}
+    longest_job_ms: int = 0
+    """The longest time from the `job_start_ms` of a message to its ack or nack."""
+    window_start: Sample = _NO_SAMPLE
     """The sample before the latest one. The traffic since then counts as recent."""
-    latest: Sample = Sample()
+    latest: Sample = _NO_SAMPLE
+
+    def record_settled(self, ticket: Ticket | None, leased_ms: int) -> None:
+        """Record an ack or a nack of a message. `leased_ms` is 0 if it has never been leased."""
+        if leased_ms:
+            self.untimed[consumer_key(ticket)] = leased_ms
+
+    def job_start_ms(self, key: ConsumerKey, leased_ms: int) -> int:
+        """Estimate when a consumer began to work on its oldest message.
+
+        A consumer reports nothing when it takes a message from its prefetch buffer, but it takes
+        them in order. While it also settles them in order, a job begins when the previous one ends.
+
+        If it had settled a later message by the start of the window, the job has run at least since
+        then. The message is assumed to have spent as long in the buffer as the later one was held.
+
+        After a reconnect, the messages of the new subscription wait behind those of the old one. A
+        consumer that has settled nothing is therefore compared with the others of its name.
+        """
+        if last := self.progress.get(key):
+            earlier = self.window_start.progress.get(key)
+            if not earlier or earlier.leased_ms <= leased_ms:
+                return max(leased_ms, last.settled_ms)
+            last = earlier
+        elif not (last := self.progress.get((key[0], None))):
+            return leased_ms
+        return max(leased_ms, last.settled_ms - max(0, last.leased_ms - leased_ms))
 
     def update(self, now_ms: int) -> None:
         """Record the time of new acks, and take a sample if one is due.
 
-        This runs for each commit of removals and each inspection, so an idle queue needs no timer.
+        This runs for each commit of removals, nack and inspection, so an idle queue needs no timer.
         """
         if self.acked != self.timed_acks:
             self.timed_acks, self.acked_ms = self.acked, now_ms
+        while self.untimed:
+            key, leased_ms = self.untimed.popitem()
+            job_ms = now_ms - self.job_start_ms(key, leased_ms)
+            self.longest_job_ms = max(self.longest_job_ms, job_ms)
+            self.progress[key] = self.progress[key[0], None] = Progress(leased_ms, now_ms)
         if now_ms - self.latest.at_ms >= WINDOW_MS:
+            newest = nlargest(
+                MAX_PROGRESS_ENTRIES, self.progress.items(), key=lambda item: item[1].settled_ms
+            )
+            self.progress = {
+                key: last for key, last in newest if now_ms - last.settled_ms < PROGRESS_RETENTION_MS
+            }
             self.window_start = self.latest
-            self.latest = Sample(now_ms, self.arrived, self.acked, self.failed)
+            self.latest = Sample(
+                now_ms, self.arrived, self.acked, self.failed, self.expired, self.progress.copy()
+            )

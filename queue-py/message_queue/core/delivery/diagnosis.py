@@ -4,17 +4,22 @@ Everything is derived on request from the leases, the long polls and the queue's
 leader has no register of consumers, because HTTP and SQS clients never disconnect from a queue, and
 a stream can end at another node.
 
+A consumer is blamed only for a job that is overdue, and time in its prefetch buffer is not part of a
+job. A job is overdue after the queue's `visibility_ms`, or after twice the longest job that this
+leader has seen if that is longer. The limit is at least 15 seconds and at most five minutes.
+
 A cause never names a group. A group's ID is application data, and a token that may not peek at
 messages can read the cause.
 """
 
 from __future__ import annotations
 
-from itertools import groupby, islice
+from itertools import islice
 from operator import attrgetter
 
+from message_queue.core.delivery.activity import consumer_key
 from message_queue.core.delivery.in_flight import Leased
-from message_queue.core.delivery.message import BEHIND, DELAYED, LEASED, READY
+from message_queue.core.delivery.message import BEHIND, DELAYED, LEASED, READY, MessageEntry
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import QueueTable
 
@@ -26,8 +31,10 @@ BRIEF_MS = 1000
 """A gap between a consumer's requests, or a retry of a message, that is too short to report."""
 GRACE_MS = 15_000
 """How long messages may wait without a cause, as they do for bursts, slow jobs and short polls."""
-FIRST_GRACE_MS = 5000
-"""The grace period until the first ack shows that the queue has a working consumer."""
+MAX_JOB_MS = 300_000
+"""The time after which every job is overdue. The alert `MessageQueueJobStuck` has the same limit."""
+GROWING_BACKLOG = "There are more arrivals than acks"
+"""The start of the only cause that does not mean that work is stuck."""
 
 
 def holder_of(item: Leased) -> str | None:
@@ -50,6 +57,7 @@ class Diagnosis:
             one. This is a lower bound, because busy HTTP clients with one name count only once.
         due_age_ms: How long the oldest message has been due, or 0 if none is.
         stalled_ms: How long the queue has had due messages but no ack, or 0 if none is ready.
+        job_age_ms: How long the oldest running job has run, or 0. A failover can reset it.
     """
 
     def __init__(self, table: QueueTable, queue: QueueState, since_ms: int, now_ms: int) -> None:
@@ -58,13 +66,15 @@ class Diagnosis:
         activity.update(now_ms)
         self._quiet_ms = now_ms - max(activity.acked_ms, activity.nacked_ms, since_ms)
         """How long this leader has seen no consumer settle a message."""
-        self._grace_ms = GRACE_MS if activity.acked else FIRST_GRACE_MS
+        expected_ms = max(GRACE_MS, queue.settings.visibility_ms, 2 * activity.longest_job_ms)
+        self._overdue_ms = min(expected_ms, MAX_JOB_MS)
         deliveries = list(islice(table.deliveries(queue), MAX_INSPECTED))
-        leases = [item for item in deliveries if item.state is LEASED]
-        self._oldest_lease = min(leases, key=attrgetter("leased_ms")) if leases else None
-        # The messages of one delivery share a ticket, which `groupby` yields only once.
-        tickets = groupby(map(attrgetter("ticket"), (*leases, *queue.waiters.values())))
-        identities = {ticket and (ticket.name, ticket.consumer) for ticket, _ in tickets}
+        self._leases = [item for item in deliveries if item.state is LEASED]
+        self._leases.sort(key=attrgetter("leased_ms"), reverse=True)
+        oldest_leases = {consumer_key(lease.ticket): lease for lease in self._leases}
+        self._oldest_job = max(oldest_leases.values(), key=self._job_age_ms, default=None)
+        self.job_age_ms = self._job_age_ms(self._oldest_job) if self._oldest_job else 0
+        identities = {*oldest_leases, *(consumer_key(w.ticket) for w in queue.waiters.values())}
         is_served = queue.counts[LEASED] > 0 or self._quiet_ms < min(BRIEF_MS, now_ms - since_ms)
         self.consumers = max(len(identities), len(queue.waiters), int(is_served))
         self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries), default=now_ms))
@@ -73,19 +83,23 @@ class Diagnosis:
 
     def cause(self) -> str | None:
         """Return one sentence with the cause of the backlog, or None if there is no evident one."""
-        queue, lease = self._queue, self._oldest_lease
-        if queue.counts[READY] or queue.backlog.count:
-            if not self.consumers:
-                is_evident = not queue.activity.acked or self.stalled_ms >= GRACE_MS
-                return "No consumer is receiving from this queue." if is_evident else None
-            if lease and min(self._quiet_ms, self._now_ms - lease.leased_ms) >= self._grace_ms:
-                return f"The consumers settle nothing: {self._describe_lease(lease, 'a message')}."
-            return self._describe_rates()
-        if cause := self._describe_blocked_group() or self._describe_rates():
-            return cause
-        if lease and self._now_ms - lease.leased_ms > max(GRACE_MS, queue.settings.visibility_ms):
-            return f"A consumer is slow or hung: {self._describe_lease(lease, 'a message')}."
-        return None
+        queue, job = self._queue, self._oldest_job
+        has_ready = queue.counts[READY] or queue.backlog.count
+        if has_ready and not self.consumers:
+            is_evident = not queue.activity.acked or self.stalled_ms >= GRACE_MS
+            return "No consumer is receiving from this queue." if is_evident else None
+        if job is None or self.job_age_ms <= self._overdue_ms:
+            return (None if has_ready else self._describe_blocked_group()) or self._describe_rates()
+        holder = self._describe_lease(job, "a message")
+        if has_ready and self._quiet_ms > self._overdue_ms:
+            return f"The consumers settle nothing: {holder}."
+        return self._describe_blocked_group() or f"A consumer is slow or hung: {holder}."
+
+    def _job_age_ms(self, lease: Leased) -> int:
+        activity, key = self._queue.activity, consumer_key(lease.ticket)
+        # The consumer may have settled its previous message just before this leader took over.
+        earliest_ms = 0 if key in activity.progress else self._since_ms
+        return max(0, self._now_ms - max(activity.job_start_ms(key, lease.leased_ms), earliest_ms))
 
     def _describe_lease(self, lease: Leased, what: str) -> str:
         duration = _format_duration(self._now_ms - lease.leased_ms)
@@ -103,7 +117,7 @@ class Diagnosis:
                 duration = _format_duration(head.due_ms - self._now_ms)
                 return f"A group is blocked: its first message {reason} in {duration}."
             lease = group.leased[-1] if group.is_locked(head) else head
-            if lease.state is LEASED and self._now_ms - lease.leased_ms >= self._grace_ms:
+            if lease.state is LEASED and self._job_age_ms(lease) > self._overdue_ms:
                 return f"A group is blocked: {self._describe_lease(lease, 'one of its messages')}."
         return None
 
@@ -113,11 +127,13 @@ class Diagnosis:
         start = activity.window_start
         acked = activity.acked - start.acked
         duration = _format_duration(self._now_ms - max(start.at_ms, self._since_ms))
+        expired = activity.expired - start.expired
+        # One crash also lets leases expire, but their messages then succeed in the next delivery.
+        if expired and any(type(item) is MessageEntry and item.attempt > 2 for item in self._leases):
+            return f"Leases expire before their jobs end: {expired:,} in {duration}."
         if (failed := activity.failed - start.failed) > acked and self.due_age_ms >= BRIEF_MS:
             return f"There are more failures than acks: {failed:,} against {acked:,} in {duration}."
-        has_backlog = self._queue.ready_count and self.due_age_ms >= self._grace_ms
+        has_backlog = self._queue.ready_count and self.due_age_ms >= GRACE_MS
         if (arrived := activity.arrived - start.arrived) > acked and has_backlog:
-            return (
-                f"There are more arrivals than acks: {arrived:,} against {acked:,} in {duration}."
-            )
+            return f"{GROWING_BACKLOG}: {arrived:,} against {acked:,} in {duration}."
         return None

@@ -90,6 +90,7 @@ class Leases:
             if entry.state is LEASED:  # An ID may be listed twice.
                 queue = self._table.by_name[entry.queue]
                 queue.activity.acked += 1
+                queue.activity.record_settled(entry.ticket, entry.leased_ms)
                 self._table.transition(queue, entry, SETTLING)
         return True
 
@@ -108,8 +109,10 @@ class Leases:
             else:
                 verdict = self._settle_batch(batch, lsn, end, receipt)
             if verdict is DONE:
-                queue_name = (batch or self._table.entries[lsn]).queue
-                self._table.by_name[queue_name].activity.acked += end + 1 - lsn
+                item = batch or self._table.entries[lsn]
+                activity = self._table.by_name[item.queue].activity
+                activity.acked += end + 1 - lsn
+                activity.record_settled(item.ticket, item.leased_ms)
             verdicts.append((lsn, end, verdict))
             lsn = end + 1
         return verdicts
@@ -215,6 +218,8 @@ class Leases:
         if entry.state is LEASED:
             queue.activity.failed += 1
             queue.activity.nacked_ms = now_ms
+            queue.activity.record_settled(entry.ticket, entry.leased_ms)
+            queue.activity.update(now_ms)
         if entry.state is LEASED and queue.is_exhausted(entry):
             self._table.begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):

@@ -174,6 +174,7 @@ class QueueState:
     def expire_lease(self, entry: MessageEntry) -> bool:
         """Record that an entry's lease expired. Return True if it must be dead-lettered now."""
         self.activity.failed += 1
+        self.activity.expired += 1
         if entry.prefetched:
             entry.unseen += 1
         if self.is_exhausted(entry):

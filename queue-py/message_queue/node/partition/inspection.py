@@ -57,8 +57,11 @@ class Inspector:
             "settings": queue.settings,
         }
 
-    def stats(self, name: str) -> dict[str, object]:
-        """Return a queue's `counts`, and the fields that explain its backlog."""
+    def stats(self, name: str, *, for_metrics: bool = False) -> dict[str, object]:
+        """Return a queue's `counts`, and the fields that explain its backlog.
+
+        `for_metrics` adds the values that only Prometheus receives.
+        """
         queue = self._get_queue(name)
         diagnosis = Diagnosis(self._table, queue, self._since_ms, self._clock())
         if queue.has_dead_letters is None and queue.ready_count and not diagnosis.consumers:
@@ -66,11 +69,13 @@ class Inspector:
                 self._spawn(self._classify())
             self._unclassified[name] = queue
         awaits_redrive = queue.has_dead_letters and not diagnosis.consumers
+        metrics = {"job_age_ms": diagnosis.job_age_ms, "expired": queue.activity.expired}
         return self.counts(name) | {
             "consumers": diagnosis.consumers,
             "due_age_ms": diagnosis.due_age_ms,
             "stalled_ms": 0 if awaits_redrive else diagnosis.stalled_ms,
             "cause": None if awaits_redrive else diagnosis.cause(),
+            **(metrics if for_metrics else {}),
         }
 
     def _get_queue(self, name: str) -> QueueState:
