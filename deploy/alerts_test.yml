@@ -457,6 +457,112 @@ tests:
       - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples: []
+  - name: an early failover neither delays the alert of a stalled queue nor raises one for a slow queue
+    interval: 15s
+    input_series:
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="unread"}', values: 0+15x13 stale}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="unread"}', values: 0+15x13 stale}
+      - {series: 'queue_acks_total{job="message-queue", instance="a", queue="unread"}', values: 0x13 stale}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="b", queue="unread"}', values: _x14 5+15x14}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="b", queue="unread"}', values: _x14 210+15x14}
+      - {series: 'queue_acks_total{job="message-queue", instance="b", queue="unread"}', values: _x14 0x14}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
+      - {series: 'queue_acks_total{job="message-queue", instance="a", queue="slow"}', values: 0x13 stale}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 5+15x14}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 210+15x14}
+      - {series: 'queue_acks_total{job="message-queue", instance="b", queue="slow"}', values: _x14 1x14}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 315s
+        exp_samples:
+          - {labels: '{alertname="MessageQueueStalled", queue="unread"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueStalled", queue="unread"}', value: 1}
+  - name: a job hangs, with and without a failover, beside jobs of four minutes
+    interval: 15s
+    input_series:
+      - {series: 'queue_job_age_seconds{job="message-queue", instance="a", queue="hung"}', values: 0+15x28 0x20}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="hung"}', values: 0+15x28 0x20}
+      - {series: 'queue_job_age_seconds{job="message-queue", instance="a", queue="moved"}', values: 0+15x13 stale}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="moved"}', values: 0+15x13 stale}
+      - {series: 'queue_job_age_seconds{job="message-queue", instance="b", queue="moved"}', values: _x14 5+15x14 0x20}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="b", queue="moved"}', values: _x14 210+15x14 0x20}
+      - {series: 'queue_job_age_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
+      - {series: 'queue_job_age_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 5 20 0+15x15 0+15x15}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 210+15x33}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 330s
+        exp_samples:
+          - {labels: '{alertname="MessageQueueJobStuck", queue="hung"}', value: 1}
+          - {labels: '{alertname="MessageQueueJobStuck", queue="moved"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueJobStuck", queue="hung"}', value: 1}
+          - {labels: '{alertname="MessageQueueJobStuck", queue="moved"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+  - name: leases keep expiring across a failover, unlike after a crash or for a dead letter
+    interval: 15s
+    input_series:
+      - {series: 'queue_expired_leases_total{job="message-queue", instance="a", queue="outlasting"}', values: 0 0 1 1 2 2 3 3 4 4 stale}
+      - {series: 'queue_expired_leases_total{job="message-queue", instance="b", queue="outlasting"}', values: _x10 0 0 1 1 2 2 3 3 4x50}
+      - {series: 'queue_expired_leases_total{job="message-queue", instance="a", queue="crashed"}', values: 0x3 1000x64}
+      - {series: 'queue_expired_leases_total{job="message-queue", instance="a", queue="poisoned"}', values: 0 0 1 1 2 2 3 3 4 4 5 5 6x56}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueLeasesExpire", queue="outlasting"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+  - name: messages expire unread until a consumer starts, beside delayed messages and dead letters
+    interval: 15s
+    input_series:
+      - {series: 'queue_messages_expired_total{job="message-queue", instance="a"}', values: 0x8 1+1x32}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="unread"}', values: 0+15x7 110x20 0x12}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="unread"}', values: 0+15x7 110x20 0x12}
+      - {series: 'queue_arrivals_total{job="message-queue", instance="a", queue="unread"}', values: 1+1x41}
+      - {series: 'queue_consumers{job="message-queue", instance="a", queue="unread"}', values: 0x28 1x12}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="delayed"}', values: 0x41}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="delayed"}', values: 0x41}
+      - {series: 'queue_arrivals_total{job="message-queue", instance="a", queue="delayed"}', values: 1+1x41}
+      - {series: 'queue_consumers{job="message-queue", instance="a", queue="delayed"}', values: 0x41}
+      - {series: 'queue_stalled_seconds{job="message-queue", instance="a", queue="jobs.dead"}', values: 0x41}
+      - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="jobs.dead"}', values: 0+15x41}
+      - {series: 'queue_arrivals_total{job="message-queue", instance="a", queue="jobs.dead"}', values: 1+1x41}
+      - {series: 'queue_consumers{job="message-queue", instance="a", queue="jobs.dead"}', values: 0x41}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 330s
+        exp_samples:
+          - {labels: '{alertname="MessageQueueUnread", queue="unread"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="MessageQueueUnread", queue="unread"}', value: 1}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
   - name: one cache node evicts for disk space and restarts, and another evicts for its limit
     interval: 15s
     input_series:

@@ -156,10 +156,14 @@ groups:
           summary: "The queue has lost its quorum, so messages cannot be produced or consumed. Restart or reconnect a majority of the nodes."
           runbook_url: deploy/runbook.md#a-majority-is-lost
       - alert: MessageQueueStalled
-        # A failover resets the gauge, so the first range must be longer than the threshold. The other
-        # two conditions end the alert when no message is ready, or when the acks resume.
+        # A failover resets the gauge, so the first range must be longer than the threshold. The age
+        # survives a failover, and applies unless a new owner had acks before its first scrape. The
+        # last two conditions end the alert when no message is ready, or when the acks resume.
         expr: >-
-          max by (job, queue) (max_over_time(queue_stalled_seconds[7m])) > 300
+          (max by (job, queue) (max_over_time(queue_stalled_seconds[7m])) > 300
+          or (max by (job, queue) (queue_oldest_age_seconds) > 300
+          and on (job, queue) max_over_time(queue_stalled_seconds[1m] offset 285s) > 0
+          unless on (job, queue) (max_over_time(queue_acks_total[5m]) > 0 unless queue_acks_total offset 5m)))
           and on (job, queue) max_over_time(queue_stalled_seconds[1m]) > 0
           unless on (job, queue) increase(queue_acks_total[5m]) > 0
         for: 0s
@@ -167,6 +171,45 @@ groups:
         annotations:
           summary: "The queue {{ $labels.queue }} has had ready messages but no ack for more than five minutes."
           runbook_url: deploy/runbook.md#a-queue-is-stalled
+      - alert: MessageQueueJobStuck
+        # A failover can reset the gauge, so the second part adds up the values of all owners. It does
+        # not apply if the gauge has fallen, because a job has then ended.
+        expr: >-
+          max by (job, queue) (max_over_time(queue_job_age_seconds[90s])) > 300
+          or (sum by (job, queue) (last_over_time(queue_job_age_seconds[10m])) > 300
+          and on (job, queue) queue_job_age_seconds > 0
+          and on (job, queue) queue_oldest_age_seconds > 300
+          unless on (job, queue) resets(queue_job_age_seconds[5m]) > 0)
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "A consumer of the queue {{ $labels.queue }} has worked on one message for more than five minutes."
+          runbook_url: deploy/runbook.md#a-job-is-stuck
+      - alert: MessageQueueLeasesExpire
+        # This counts the scrapes that found new expiries, so a crash counts once for all its leases. A
+        # message that crashes its consumers becomes a dead letter after six deliveries by default.
+        expr: >-
+          sum by (job, queue) (changes(queue_expired_leases_total[1h])) >= 8
+          and on (job, queue) increase(queue_expired_leases_total[10m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "Leases of the queue {{ $labels.queue }} keep expiring, so its jobs run repeatedly."
+          runbook_url: deploy/runbook.md#leases-keep-expiring
+      - alert: MessageQueueUnread
+        # These messages expire before they are old enough for MessageQueueStalled. The first condition
+        # excludes delayed messages and dead letters.
+        expr: >-
+          max by (job, queue) (max_over_time(queue_stalled_seconds[5m] offset 5m)) > 0
+          and on (job, queue) increase(queue_arrivals_total[5m]) > 0
+          and on (job) increase(queue_messages_expired_total[5m]) > 0
+          unless on (job, queue) (max_over_time(queue_consumers[10m]) > 0
+          or increase(queue_acks_total[10m]) > 0 or max_over_time(queue_oldest_age_seconds[10m]) > 300)
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} receives messages but has no consumer, so they expire unread."
+          runbook_url: deploy/runbook.md#messages-expire-unread
       - alert: MessageQueueDeadLetters
         expr: sum by (job) (increase(queue_messages_dead_lettered_total[15m])) > 0
         for: 0s

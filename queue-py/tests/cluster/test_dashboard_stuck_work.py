@@ -38,6 +38,8 @@ async def test_blocked_group_is_explained_and_raises_the_banner(visitor, cluster
 
     await produce(cluster, "grouped", 200, group_id="customer-4", headers={"urgent": True})
     first = await hold(cluster, "grouped")
+    await produce(cluster, "quiet", 1)
+    await hold(cluster, "quiet")
     page = await visitor.open(cluster.url(1, "/#grouped"))
     rows = page.get_by_role("table", name="messages").locator("tbody tr")
     await expect(rows.first).to_contain_text(re.compile("customer-4.*urgent: true"))
@@ -50,6 +52,8 @@ async def test_blocked_group_is_explained_and_raises_the_banner(visitor, cluster
 
     banner = page.get_by_role("region", name="Health")
     await expect(banner).to_contain_text("Needs attention. grouped has 199", timeout=90_000)
+    hung = f"quiet has stuck work. A consumer is slow or hung: {MARKUP} has held"
+    await expect(banner).to_contain_text(hung, timeout=90_000)
     await page.get_by_role("link", name="All queues").click()
     cause = f"A group is blocked: {MARKUP} has held"
     await expect(page.get_by_role("table", name="queues")).to_contain_text(cause)

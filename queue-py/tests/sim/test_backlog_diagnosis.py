@@ -181,6 +181,7 @@ def test_failures_are_counted_and_named(tmp_path):
 )
 def test_blocked_group_is_listed_and_explained(tmp_path, header, name):
     async def scenario(world):
+        await world.sleep(30)  # Wait until the owners are balanced.
         await produce_group(world, 200)
         owner = (await stats(world))["owner"]
         other = next(machine.addr for machine in world.machines if machine.addr != owner)

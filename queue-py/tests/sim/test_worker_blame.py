@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from message_queue.core.delivery.diagnosis import GROWING_BACKLOG
+from message_queue.node.service import NodeService
 from queue_support.sim.client_world import simulate
 from queue_support.sim.workers import FOREVER_S, start_consumer, start_http_consumer, start_producer
 
@@ -141,24 +142,19 @@ def test_hung_job_is_named_among_busy_ones(
         await world.sleep(75)
         for _ in range(20):
             assert (await stats(world))["cause"].startswith(cause)
-            overview = await world.request("GET", "/overview?explain=true&search=other")
-            assert [queue["queue"] for queue in overview["stalled"]] == ["jobs"]
             await world.sleep(3)
 
     simulate(1, tmp_path, scenario)
 
 
-def test_hung_worker_of_a_quiet_queue_is_in_the_overview(tmp_path):
+def test_hung_worker_of_a_quiet_queue_is_explained_without_being_listed(tmp_path):
     async def scenario(world):
-        for queue in ("a", "b", "c"):  # Their backlogs grow, but their work is not stuck.
-            start_consumer(world, queue, lambda _: 9)
-            start_producer(world, queue, 2)
         start_consumer(world, "jobs", lambda _: FOREVER_S)
         start_producer(world, "jobs", 60)
         await world.sleep(32)
-        first, *_ = (await world.request("GET", "/overview?explain=true&most=1"))["stalled"]
-        assert (first["queue"], first["ready"], first["stalled_ms"]) == ("jobs", 0, 0)
-        assert first["cause"].startswith("A consumer is slow or hung: ")
+        result = NodeService(world.machines[0].node).explain_queues([])["jobs"]
+        assert (result["ready"], result["stalled_ms"]) == (0, 0)
+        assert result["cause"].startswith("A consumer is slow or hung: ")
 
     simulate(1, tmp_path, scenario)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import count
 from typing import Any
+
+import aiohttp
 
 from message_queue.client import Message
 from queue_support.sim.client_world import Program, World
@@ -70,7 +71,13 @@ def start_http_consumer(world: World, queue: str, job_s: float, limit: int = 1) 
             for message in page["messages"] if page else ():
                 await asyncio.sleep(job_s)
                 body = {"message_id": message["id"], "receipt": message["receipt"]}
-                with suppress(TimeoutError):  # `request` repeats a rejected ack forever.
-                    await asyncio.wait_for(world.request("POST", "/ack", body), 1)
+                await _ack(world, body)
 
     world.program(f"worker{len(world.programs)}").run(work())
+
+
+async def _ack(world: World, body: dict[str, str]) -> None:
+    """Send an ack once. Unlike `World.request`, accept the rejection of a late one."""
+    machine = next(machine for machine in world.machines if machine.node is not None)
+    async with aiohttp.request("POST", f"http://{machine.addr}/ack", json=body) as response:
+        assert response.status in (200, 404, 409, 503)

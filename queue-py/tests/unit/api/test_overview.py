@@ -9,6 +9,7 @@ import pytest
 
 from message_queue.api.access import Access
 from message_queue.api.overview import Overview, OverviewHandler
+from message_queue.core.delivery.diagnosis import GROWING_BACKLOG
 from message_queue.vendor.nodekit.http.request import NO_HEADERS, Request
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
@@ -94,3 +95,21 @@ async def test_second_explained_overview_has_rates(monkeypatch: pytest.MonkeyPat
         overview = await call_handler(handler, "here=true&explain=true")
         assert overview.queues[0].acked_per_s == rate
         stats["acked"] += 30
+
+
+async def test_stuck_work_outranks_a_growing_backlog() -> None:
+    rows = {
+        "healthy": (None, 0),
+        "growing": (f"{GROWING_BACKLOG}: 9 against 1 in 40 s.", 9000),
+        "slow": (None, 8000),
+        "slower": (None, 8500),
+        "blocked": ("A group is blocked: a consumer has held one of its messages for 40 s.", 0),
+    }
+    stats = {
+        name: queue_stats(name, 1, 5) | {"cause": cause, "stalled_ms": stalled_ms}
+        for name, (cause, stalled_ms) in rows.items()
+    }
+    handler = OverviewHandler("a", stats.values, lambda _: stats, FakePeers(Overview([])), Access())
+    overview = await call_handler(handler, "here=true&explain=true")
+    assert overview.stalled
+    assert [queue.queue for queue in overview.stalled] == ["blocked", "growing", "slower"]
