@@ -55,8 +55,8 @@ MAX_DEAD_LETTER_CHAIN = 16
 MAX_QUEUES_IN_METRICS = 100
 """A node exports per-queue metrics only for this many of its deepest queues and subscriptions.
 
-It adds as many of the queues with ready or leased messages whose last ack is oldest, so that a short
-queue that has stalled raises an alert too.
+It adds as many of the queues with ready or leased messages whose last ack is oldest, so that a
+short queue that has stalled raises an alert too.
 """
 _peek_decoder = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
 """Bodies are left undecoded, because they can contain numbers that do not fit in a float."""

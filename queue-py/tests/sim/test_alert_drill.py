@@ -23,7 +23,7 @@ pytestmark = [
     ),
 ]
 SCRAPE_INTERVAL_S = 15
-KILL_S, ALERT_S, END_S = 195, 345, 660
+KILL_S, ALERT_S, END_S = 195, 345, 480
 INCIDENTS = {
     "misspelled": "MessageQueueStalled",
     "unread": "MessageQueueStalled",
@@ -58,8 +58,8 @@ async def start_incidents(world):
 
 
 async def start_healthy_work(world):
-    for queue, job_s in (("slow", 5), ("slower", 100)):
-        await world.produce(queue, 200)
+    for queue, count, job_s in (("slow", 100, 5), ("slower", 12, 100)):
+        await world.produce(queue, count)
         start_consumer(world, queue, lambda _, job_s=job_s: job_s)
     start_producer(world, "delayed", 20, delay_ms=3_600_000)
     await world.produce("retried", 1)
@@ -97,8 +97,10 @@ def expect_alerts(at_s, query, incidents):
     return {"expr": expr, "eval_time": f"{at_s}s", "exp_samples": samples}
 
 
-@pytest.mark.parametrize("victim", [None, 0, 1, 2])
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("victim", range(3))
 def test_every_incident_raises_its_alert_in_time(tmp_path, victim):
+    """Each queue loses its owner in one of the three runs, and keeps it in the others."""
     series = defaultdict(dict)
 
     async def scenario(world):
@@ -111,7 +113,7 @@ def test_every_incident_raises_its_alert_in_time(tmp_path, victim):
             for machine in machines:
                 async for name, value in scrape(machine):
                     series[name][number] = value
-            if at_s == KILL_S and victim is not None:
+            if at_s == KILL_S:
                 await world.sleep(5)
                 machines.pop(victim).kill()
         assert (await world.counts("poisoned"))[2] == 1

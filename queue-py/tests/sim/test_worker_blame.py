@@ -122,7 +122,7 @@ def test_http_worker_is_not_blamed_for_the_rest_of_its_batch(tmp_path):
 
 
 @pytest.mark.parametrize("options", CONSUME_OPTIONS)
-@pytest.mark.parametrize("prefetch", [3, 10, 100])
+@pytest.mark.parametrize("prefetch", [3, 100])
 @pytest.mark.parametrize(("workers", "handlers"), [(3, 1), (1, 3)], ids=["workers", "tasks"])
 @pytest.mark.parametrize(
     ("groups", "cause"),

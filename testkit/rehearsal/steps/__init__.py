@@ -6,8 +6,8 @@ for a minute or more, a shortened copy may fire instead. These alerts are exempt
 * `CacheStoreFails` needs an external store, so only deploy/alerts_test.yml tests it.
 * `LockManagerWaitersStalled`, `MessageQueueStalled` and `CacheEvictsForDiskSpace` have no drill.
   The services' own tests check their metrics.
-* `MessageQueueJobStuck`, `MessageQueueLeasesExpire` and `MessageQueueUnread` have a simulated drill,
-  queue-py/tests/sim/test_alert_drill.py.
+* `MessageQueueJobStuck`, `MessageQueueLeasesExpire` and `MessageQueueUnread` have a simulated
+  drill, queue-py/tests/sim/test_alert_drill.py.
 * `SecureStorePeerDirectoryUnusable` has no drill either.
 
 Modules:

@@ -112,9 +112,8 @@ class Activity(Struct, gc=False):
             newest = nlargest(
                 MAX_PROGRESS_ENTRIES, self.progress.items(), key=lambda item: item[1].settled_ms
             )
-            self.progress = {
-                key: last for key, last in newest if now_ms - last.settled_ms < PROGRESS_RETENTION_MS
-            }
+            cutoff_ms = now_ms - PROGRESS_RETENTION_MS
+            self.progress = {key: last for key, last in newest if last.settled_ms > cutoff_ms}
             self.window_start = self.latest
             self.latest = Sample(
                 now_ms, self.arrived, self.acked, self.failed, self.expired, self.progress.copy()

@@ -4,8 +4,8 @@ Everything is derived on request from the leases, the long polls and the queue's
 leader has no register of consumers, because HTTP and SQS clients never disconnect from a queue, and
 a stream can end at another node.
 
-A consumer is blamed only for a job that is overdue, and time in its prefetch buffer is not part of a
-job. A job is overdue after the queue's `visibility_ms`, or after twice the longest job that this
+A consumer is blamed only for a job that is overdue, and time in its prefetch buffer is not part of
+a job. A job is overdue after the queue's `visibility_ms`, or after twice the longest job that this
 leader has seen if that is longer. The limit is at least 15 seconds and at most five minutes.
 
 A cause never names a group. A group's ID is application data, and a token that may not peek at
@@ -32,7 +32,7 @@ BRIEF_MS = 1000
 GRACE_MS = 15_000
 """How long messages may wait without a cause, as they do for bursts, slow jobs and short polls."""
 MAX_JOB_MS = 300_000
-"""The time after which every job is overdue. The alert `MessageQueueJobStuck` has the same limit."""
+"""The time after which every job is overdue. `MessageQueueJobStuck` has the same limit."""
 GROWING_BACKLOG = "There are more arrivals than acks"
 """The start of the only cause that does not mean that work is stuck."""
 
@@ -129,7 +129,7 @@ class Diagnosis:
         duration = _format_duration(self._now_ms - max(start.at_ms, self._since_ms))
         expired = activity.expired - start.expired
         # One crash also lets leases expire, but their messages then succeed in the next delivery.
-        if expired and any(type(item) is MessageEntry and item.attempt > 2 for item in self._leases):
+        if expired and any(type(job) is MessageEntry and job.attempt > 2 for job in self._leases):
             return f"Leases expire before their jobs end: {expired:,} in {duration}."
         if (failed := activity.failed - start.failed) > acked and self.due_age_ms >= BRIEF_MS:
             return f"There are more failures than acks: {failed:,} against {acked:,} in {duration}."

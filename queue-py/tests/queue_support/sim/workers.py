@@ -67,7 +67,7 @@ def start_http_consumer(world: World, queue: str, job_s: float, limit: int = 1) 
 
     async def work() -> None:
         while True:
-            page = await world.request("GET", f"/consume?queue={queue}&max={limit}&wait_ms=2000")
+            page = await world.request("GET", f"/consume?queue={queue}&max={limit}&wait_ms=2500")
             for message in page["messages"] if page else ():
                 await asyncio.sleep(job_s)
                 body = {"message_id": message["id"], "receipt": message["receipt"]}
