@@ -116,7 +116,7 @@ def test_every_incident_raises_its_alert_in_time(tmp_path, victim):
             if at_s == KILL_S:
                 await world.sleep(5)
                 machines.pop(victim).kill()
-        assert (await world.counts("poisoned"))[2] == 1
+        assert await world.counts("poisoned.dead") == (1, 0, 0)
 
     simulate(1, tmp_path, scenario, initial_nodes=3)
     checks = [
