@@ -16,7 +16,10 @@ MAX_PROGRESS_ENTRIES = 10_000
 """The number of entries in `Activity.progress` that survive a sample. A consumer has two."""
 
 ConsumerKey = tuple[str, int | None]
-"""The `name` and the `consumer` of a `Ticket`. None stands for all consumers with that name."""
+"""The `name` and the `consumer` of a `Ticket`.
+
+None stands for all consumers with that name, or for all consumers if the name is empty.
+"""
 
 
 def consumer_key(ticket: Ticket | None) -> ConsumerKey:
@@ -85,7 +88,8 @@ class Activity(Struct, gc=False):
         then. The message is assumed to have spent as long in the buffer as the later one was held.
 
         After a reconnect, the messages of the new subscription wait behind those of the old one. A
-        consumer that has settled nothing is therefore compared with the others of its name.
+        consumer that has settled nothing is therefore compared with the others of its name. A lease
+        that was resumed after a failover can lack a name, and is compared with all consumers.
         """
         if last := self.progress.get(key):
             earlier = self.window_start.progress.get(key)
@@ -107,7 +111,8 @@ class Activity(Struct, gc=False):
             key, leased_ms = self.untimed.popitem()
             job_ms = now_ms - self.job_start_ms(key, leased_ms)
             self.longest_job_ms = max(self.longest_job_ms, job_ms)
-            self.progress[key] = self.progress[key[0], None] = Progress(leased_ms, now_ms)
+            last = Progress(leased_ms, now_ms)
+            self.progress[key] = self.progress[key[0], None] = self.progress["", None] = last
         if now_ms - self.latest.at_ms >= WINDOW_MS:
             newest = nlargest(
                 MAX_PROGRESS_ENTRIES, self.progress.items(), key=lambda item: item[1].settled_ms
