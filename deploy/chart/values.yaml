@@ -21,11 +21,28 @@ tolerations: []
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}
-# Set all three to null if your platform assigns the IDs, as OpenShift does.
 podSecurityContext:
+  # Set this to false if your platform assigns the IDs, as OpenShift does. Null omits a single ID,
+  # but Helm can lose a null in a parent chart and with --reset-then-reuse-values.
+  enabled: true
   runAsUser: 1000
   runAsGroup: 1000
   fsGroup: 1000
+
+# The pods' service account. The nodes do not use the Kubernetes API, so its token is not mounted.
+serviceAccount:
+  create: false
+  # If this is empty, the pods use RELEASE-nodes with `create`, and otherwise the default account.
+  name: ""
+  annotations: {}
+
+# Accept connections only from a service's own pods and from `clients`. This needs a network plugin
+# that enforces policies. Outgoing connections are not restricted.
+networkPolicy:
+  enabled: false
+  # Entries of a NetworkPolicy's `from`, such as {podSelector: {matchLabels: {app: shop}}}. Include
+  # Prometheus. If the list is empty, all pods in the release's namespace can connect.
+  clients: []
 
 # The longest time for which a terminating pod keeps running because it is not safe to stop. Lower
 # it for a cache without backups or a store in strict mode, whose nodes are never safe to stop.
@@ -55,7 +72,7 @@ lock:
   # you bypass this check and the admission policy, no data is lost, but the service can be
   # unavailable until you raise `replicas` again.
   shrinkTo: 0
-  # The size of each pod's volume. Sizes and memory limits are whole numbers of Mi, Gi or Ti.
+  # The size of each pod's volume. Sizes and memory limits are in Mi, Gi or Ti, such as 1.5Gi.
   # Kubernetes does not let a StatefulSet change this. To enlarge the volumes, enlarge the claims,
   # delete the StatefulSet with --cascade=orphan, and then upgrade with the new size.
   storage: 2Gi
@@ -65,10 +82,22 @@ lock:
     limits: {memory: 1Gi}
   # More flags for `serve`, such as "--log_format=json". They override the chart's own flags.
   extraArgs: []
+  # More entries for the pod's `env`, `volumes` and `volumeMounts`, in the format of Kubernetes.
+  # /tmp is a directory on the pod's volume, unless you mount another volume there.
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  # The Service for clients. A generated certificate has no external names, so clients outside the
+  # cluster need an `existingTlsSecret` with the name that they use.
+  service:
+    # ClusterIP, NodePort or LoadBalancer.
+    type: ClusterIP
+    annotations: {}
   # The name of your own Secret, in place of the generated RELEASE-SERVICE-tls. It has the keys
   # tls.crt, tls.key and ca.crt. The certificate is for server and client authentication, with the
-  # names RELEASE-SERVICE and *.RELEASE-SERVICE-pods.NAMESPACE.svc.cluster.local. A generated one
-  # lasts ten years, and its CA's key is discarded.
+  # names RELEASE-SERVICE and *.RELEASE-SERVICE-pods.NAMESPACE.svc.cluster.local. Other namespaces
+  # also need RELEASE-SERVICE.NAMESPACE.svc, and `kubectl port-forward` needs localhost. A generated
+  # certificate has all these names and lasts ten years. Its CA's key is discarded.
   existingTlsSecret: ""
   # The name of your own Secret, in place of the generated RELEASE-SERVICE-credentials. It has:
   #   tokens.json             The hashes of the tokens, as `token create` writes them. The store has
@@ -91,6 +120,10 @@ queue:
     requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 1Gi}
   extraArgs: []
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  service: {type: ClusterIP, annotations: {}}
   existingTlsSecret: ""
   existingCredentialsSecret: ""
 
@@ -107,6 +140,10 @@ cache:
     requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 2Gi}
   extraArgs: []
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  service: {type: ClusterIP, annotations: {}}
   existingTlsSecret: ""
   existingCredentialsSecret: ""
 
@@ -122,6 +159,10 @@ store:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 1Gi}
   extraArgs: []
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  service: {type: ClusterIP, annotations: {}}
   existingTlsSecret: ""
   existingCredentialsSecret: ""
   witness:
@@ -130,6 +171,9 @@ store:
       requests: {cpu: 10m, memory: 64Mi}
       limits: {memory: 256Mi}
     extraArgs: []
+    extraEnv: []
+    extraVolumes: []
+    extraVolumeMounts: []
     # This replaces RELEASE-witness-tls. Set it if, and only if, the store has an
     # `existingTlsSecret`.
     existingTlsSecret: ""

@@ -56,17 +56,43 @@ Return the script that runs before a node receives SIGTERM. Arguments: the root 
 The first pause lets every machine remove the pod from the Service. The script then waits while the
 cluster needs this node, because Kubernetes continues a rollout even if another pod is down. The
 wait ends early if the node does not respond or stays unready, so that a broken cluster can be
-restarted. It also ends if an uninstall has deleted the headless Service.
+restarted.
+
+The wait also ends if the whole service is stopping. The script detects that through DNS, because
+the pods have no access to the Kubernetes API:
+
+* The Service NAME-ready resolves only while some pod is ready and not terminating. It must be
+  missing for more than 30 s, which is how long a cluster's DNS server usually caches an answer.
+* If NAME-pods is missing too, an uninstall has deleted the Services, and the wait ends at once.
+* A failed lookup counts only if the API server's name resolves, which rules out a DNS outage.
+* If a store node's peer is already down, no other pod is ready, although the store is not stopping.
+  That node therefore waits for as long as the witness has a pod.
 
 The witness has no such script. If a rollout stops it together with a store node, the witness
 therefore goes first, and the node waits for its return.
 */}}
 {{- define "distributed-systems.preStop" -}}
-{{- $workload := last . -}}
-sleep 5
-deadline=$(($(date +%s) + {{ int (first .).Values.safeToStopTimeoutSeconds }}))
+{{- $root := first . }}
+{{- $workload := last . }}
+{{- $suffix := printf "%s.svc.%s" $root.Release.Namespace $root.Values.clusterDomain -}}
+is_missing() { ! getent hosts "$1." >/dev/null && getent hosts kubernetes.default.svc.{{ $root.Values.clusterDomain }}. >/dev/null; }
+sleep 5 &
+others={{ $workload.name }}-ready.{{ $suffix }}
+{{- if eq $workload.component "store" }}
+{{ $workload.command }} status {{- range until 2 }} --url https://{{ $workload.name }}-{{ . }}.{{ $workload.domain }}:8000 {{- end }} >/dev/null ||
+  others={{ include "distributed-systems.domain" (list $root "witness") }}
+{{- end }}
+wait
+deadline=$(($(date +%s) + {{ int $root.Values.safeToStopTimeoutSeconds }}))
 unready=0
-while [ "$(date +%s)" -lt $deadline ] && [ $unready -lt 5 ] && getent hosts {{ $workload.domain }} >/dev/null; do
+missing_since=
+while [ "$(date +%s)" -lt $deadline ] && [ $unready -lt 5 ]; do
+  if is_missing $others; then
+    now=$(date +%s)
+    if [ $((now - ${missing_since:=$now})) -gt 31 ] || is_missing {{ $workload.domain }}; then break; fi
+  else
+    missing_since=
+  fi
   report=$({{ $workload.command }} status --safe_to_stop "$POD_NAME" --token_file /credentials/monitor.token 2>&1)
   code=$?
   echo "$report" >/proc/1/fd/1

@@ -5,11 +5,15 @@ Each item has the service's values, and these fields:
   component          "lock", "queue", "cache", "store" or "witness".
   service            The same, except that the witness belongs to "store".
   name               The name of the StatefulSet, and of the Service for clients.
+  clientService      The settings of that Service, which values.yaml calls `service`.
   command            The service's command, which is also the name of its image.
   dataDirectory      A directory on the volume, whose root may contain lost+found.
   domain             The DNS name of the headless Service. Each pod has a name below it.
   tlsSecret          The name of the Secret with the certificate.
   credentialsSecret  The name of the Secret with the tokens. The witness has none.
+
+`helm upgrade --reuse-values` takes its defaults from the installed chart. A value that chart 0.1.0
+lacks can therefore be missing, so every template must supply that value's default itself.
 */}}
 {{- define "distributed-systems.workloads" -}}
 {{- $commands := dict "lock" "lock-manager" "queue" "message-queue" "cache" "mesi-cache" "store" "secure-store" }}
@@ -27,9 +31,10 @@ Each item has the service's values, and these fields:
         "replicas" ($values.replicas | default 2)
         "credentialsSecret" ($values.existingCredentialsSecret | default (printf "%s-credentials" $name))) }}
     {{- end }}
+    {{- $_ := set $workload "clientService" ($workload.service | default dict) }}
+    {{- $_ := set $workload "service" $service }}
     {{- $_ := merge $workload (dict
       "component" $component
-      "service" $service
       "name" $name
       "command" (get $commands $service)
       "dataDirectory" ($values.dataDirectory | default "node")
@@ -60,8 +65,15 @@ app.kubernetes.io/part-of: distributed-systems
 app.kubernetes.io/component: {{ (last .).component }}
 {{- end }}
 
-{{/* Convert a size such as 2Gi to bytes. */}}
+{{/* Convert a size such as 2Gi or 1.5Gi to bytes. */}}
 {{- define "distributed-systems.bytes" -}}
 {{- $factors := dict "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
-{{- mul (regexFind "[0-9]+" .) (get $factors (trunc -2 .)) }}
+{{- mulf (regexFind "[0-9.]+" .) (get $factors (trunc -2 .)) | int64 }}
+{{- end }}
+
+{{/* Return the name of the pods' service account, or nothing for the namespace's default one. */}}
+{{- define "distributed-systems.serviceAccountName" -}}
+{{- with .Values.serviceAccount }}
+  {{- .name | default (ternary (printf "%s-nodes" $.Release.Name) "" (not (empty .create))) }}
+{{- end }}
 {{- end }}

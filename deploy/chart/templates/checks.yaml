@@ -24,13 +24,19 @@
     {{- fail (printf "The memory limit of the %s is %s, but must be at least %s." .component $memory $minimum) }}
   {{- end }}
   {{- $request := dig "requests" "memory" "" .resources | toString }}
-  {{- if regexMatch "^[0-9]+(Mi|Gi|Ti)$" $request }}
+  {{- if regexMatch "^[0-9.]+(Mi|Gi|Ti)$" $request }}
     {{- if gt (include "distributed-systems.bytes" $request | int64) (include "distributed-systems.bytes" $memory | int64) }}
       {{- fail (printf "The memory request of the %s is %s, but its limit is %s. Raise the limit too." .component $request $memory) }}
     {{- end }}
   {{- end }}
   {{- if lt (include "distributed-systems.bytes" .storage | int64) (include "distributed-systems.bytes" "256Mi" | int64) }}
     {{- fail (printf "The storage of the %s is %s, but must be at least 256Mi." .component .storage) }}
+  {{- end }}
+
+  {{- range .extraVolumes }}
+    {{- if has .name (list "data" "tls" "credentials") }}
+      {{- fail (printf "The %s has an extra volume with the name %q, which the chart uses itself. Choose another name." $workload.component .name) }}
+    {{- end }}
   {{- end }}
 
   {{- $replicas := int .replicas }}

@@ -22,11 +22,31 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .name }}
+  name: {{ .name }}-ready
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- $labels | nindent 4 }}
 spec:
+  # Only the preStop hook uses this name. It resolves while some pod is ready and not terminating.
+  clusterIP: None
+  selector:
+    {{- $labels | nindent 4 }}
+  ports:
+    - {name: https, port: 8000, targetPort: https}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- $labels | nindent 4 }}
+  {{- with .clientService.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .clientService.type | default "ClusterIP" }}
   selector:
     {{- $labels | nindent 4 }}
   ports:

@@ -31,6 +31,9 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
+      {{- with include "distributed-systems.serviceAccountName" $ }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add $.Values.safeToStopTimeoutSeconds 30 }}
@@ -39,8 +42,9 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         # Setting the ownership at each start could make a node treat its directory as a copy.
         fsGroupChangePolicy: OnRootMismatch
-        {{- range $field, $id := $.Values.podSecurityContext }}
-        {{- if $id }}
+        {{- $ids := $.Values.podSecurityContext | default dict }}
+        {{- range $field, $id := omit $ids "enabled" }}
+        {{- if and $id (dig "enabled" true $ids) }}
         {{ $field }}: {{ int64 $id }}
         {{- end }}
         {{- end }}
@@ -82,8 +86,9 @@ spec:
           imagePullPolicy: {{ ternary "Never" "IfNotPresent" (eq $.Values.image.registry "localhost") }}
           args:
             {{- include "distributed-systems.args" $arguments | trim | nindent 12 }}
-          {{- if .credentialsSecret }}
+          {{- if or .credentialsSecret .extraEnv }}
           env:
+            {{- if .credentialsSecret }}
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
@@ -97,6 +102,12 @@ spec:
             - name: {{ $prefix }}_TOKEN
               valueFrom:
                 secretKeyRef: {name: {{ quote .credentialsSecret }}, key: admin.token, optional: true}
+            {{- end }}
+            {{- with .extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- end }}
+          {{- if .credentialsSecret }}
           lifecycle:
             preStop:
               exec:
@@ -135,20 +146,31 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: tmp, mountPath: /tmp}
+            {{- $mountPaths := list }}
+            {{- range .extraVolumeMounts }}
+              {{- $mountPaths = append $mountPaths (clean .mountPath) }}
+            {{- end }}
+            {{- if not (has "/tmp" $mountPaths) }}
+            # With an emptyDir, `kubectl drain` and autoscalers would refuse to evict the pod.
+            - {name: data, mountPath: /tmp, subPath: .tmp}
+            {{- end }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- if .credentialsSecret }}
             - {name: credentials, mountPath: /credentials, readOnly: true}
             {{- end }}
+            {{- with .extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       # The store rejects a key file that every user can read. 288 is the mode 0440.
       volumes:
-        - name: tmp
-          emptyDir: {}
         - name: tls
           secret: {secretName: {{ quote .tlsSecret }}, defaultMode: 288}
         {{- with .credentialsSecret }}
         - name: credentials
           secret: {secretName: {{ quote . }}, defaultMode: 288}
+        {{- end }}
+        {{- with .extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

@@ -26,7 +26,7 @@ SUPPORTED_FIELDS = {
     "spec.containers.securityContext.capabilities": "drop",
     "spec.containers.ports": "name containerPort protocol",
     "spec.containers.env.valueFrom": "fieldRef secretKeyRef",
-    "spec.containers.volumeMounts": "name mountPath readOnly",
+    "spec.containers.volumeMounts": "name mountPath readOnly subPath",
     "spec.containers.lifecycle": "preStop",
     "spec.containers.lifecycle.preStop": "exec",
     **{f"spec.containers.{kind}": PROBE_FIELDS for kind in PROBE_KINDS},

@@ -138,4 +138,9 @@ class PodVolumes:
     def build_mount_options(self):
         for mount in self.spec["containers"][0].get("volumeMounts", []):
             access = "ro" if mount.get("readOnly") or mount["name"] in self.files else "rw"
-            yield f"--volume={self.paths[mount['name']]}:{mount['mountPath']}:{access}"
+            root = self.paths[mount["name"]]
+            path = root / mount.get("subPath", "")
+            if not path.exists():  # The kubelet creates a subPath with the mode of the volume.
+                path.mkdir()
+                path.chmod(root.stat().st_mode)
+            yield f"--volume={path}:{mount['mountPath']}:{access}"

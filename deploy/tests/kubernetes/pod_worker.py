@@ -227,29 +227,26 @@ class PodWorker:
                 self.log.warning("keeping the old files of a volume: %s", error.args[1])
 
     async def terminate(self):
-        """Run the preStop hook, send SIGTERM, and send SIGKILL at the end of the grace period."""
+        """Run the preStop hook, send SIGTERM, and send SIGKILL at the end of the grace period.
+
+        A second deletion cannot shorten the grace period, because the kubelet's SyncTerminatingPod
+        ignores the cancellation of its context (https://issues.k8s.io/113606).
+        """
+        key = "terminationGracePeriodSeconds"
+        probe = "livenessProbe" if self.container_status["started"] else "startupProbe"
+        default = self.container.get(probe, {}).get(key, self.spec[key])
+        period = self.pod["metadata"].get("deletionGracePeriodSeconds", default)
         start = time.monotonic()
-
-        def remaining():  # A second deletion can shorten the grace period.
-            key = "terminationGracePeriodSeconds"
-            probe = "livenessProbe" if self.container_status["started"] else "startupProbe"
-            default = self.container.get(probe, {}).get(key, self.spec[key])
-            period = self.pod["metadata"].get("deletionGracePeriodSeconds", default)
-            return start + period - time.monotonic()
-
-        self.log.info("stopping: grace=%ds", round(remaining()))
-        if (hook := self.container.get("lifecycle", {}).get("preStop")) and remaining() > 0:
+        self.log.info("stopping: grace=%ds", period)
+        if (hook := self.container.get("lifecycle", {}).get("preStop")) and period > 0:
             process = await self.run_logged("exec", self.uid, *hook["exec"]["command"])
             try:
-                while process.returncode is None and remaining() > 0:  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
+                await asyncio.wait([asyncio.create_task(process.wait())], timeout=period)
             finally:
                 code = "unfinished" if process.returncode is None else process.returncode
                 self.log.info("hook ended: code=%s duration=%.1fs", code, time.monotonic() - start)
         await self.send_signal("TERM")
-        await asyncio.sleep(MIN_SIGTERM_WAIT_S)
-        while remaining() > 0:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await asyncio.sleep(max(start + period - time.monotonic(), MIN_SIGTERM_WAIT_S))
         await self.send_signal("KILL")
 
     async def send_signal(self, name):
