@@ -1,6 +1,6 @@
 """Run the commands of kubernetes.md against a Kubernetes control plane, beside the example shop.
 
-The tests share one installation and must run in order. They never use an existing cluster:
+The tests share their installations and must run in order. They never use an existing cluster:
 
 * `kubernetes/with_cluster.sh` provides a private one, and sets KUBERNETES_TESTS=stand-in.
 * With KUBERNETES_TESTS=kind, the tests create a kind cluster and delete it afterward.
@@ -14,11 +14,13 @@ import os
 from contextlib import closing
 
 import pytest
+import yaml
 
 from deploy.tests.container_engine import Shell
 from deploy.tests.kubernetes import shop_pod
 from scripts.tests.manual_pages import shell_lines
 from testkit.cluster import until_blocking
+from testkit.releases import released_file
 
 CLUSTER = os.environ.get("KUBERNETES_TESTS")
 pytestmark = [
@@ -112,6 +114,19 @@ def delete_pods(shell, command, timeout_s=900):
     until_blocking(are_gone, "the deleted pods to stop", timeout_s=timeout_s, poll_s=1)
 
 
+def wait_for_no_pods(shell):
+    """Wait until all pods have stopped, which must not take the hook's whole timeout."""
+    until_blocking(
+        lambda: not get_objects(shell, "pods"), "all pods to stop", timeout_s=180, poll_s=1
+    )
+
+
+def create_secret(shell, name, data):
+    manifest = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data}
+    (shell.directory / "secret.json").write_text(json.dumps(manifest))
+    shell.run("kubectl create -f secret.json")
+
+
 def get_members(shell, service):
     output = shell.run(f"kubectl exec ds-{service}-0 -- {COMMANDS[service]} members list --json")
     return sorted(json.loads(line)["id"] for line in output.splitlines())
@@ -165,6 +180,44 @@ def test_budget_allows_one_eviction_among_store_and_witness(shell, shop):
         shell.run(evict("ds-witness-0"))
         require_refusal(shell, evict("ds-store-0"), "disruption budget")
         wait_for_pods(shell, replaced=[witness])
+
+
+def test_plain_drain_evicts_the_pods(shell, shop):
+    shop_node = shell.run("kubectl get pod shop -o jsonpath={.spec.nodeName}")
+    pods = get_objects(shell, "pods").values()
+    nodes = {pod["spec"]["nodeName"] for pod in pods} - {shop_node}
+    if not nodes:
+        pytest.skip("requires several nodes")
+    node = min(nodes)
+    evicted = [pod["metadata"]["uid"] for pod in pods if pod["spec"]["nodeName"] == node]
+    with shop.undisturbed():
+        shell.run(f"kubectl drain {node} --timeout=5m", f"kubectl uncordon {node}")
+        wait_for_pods(shell, replaced=evicted)
+
+
+def test_changes_that_would_split_a_service_are_refused(shell, shop):
+    secrets, pods = get_secrets(shell), get_pod_ids(shell)
+    for setting, message in (
+        ("queue.existingTlsSecret=ds-lock-tls", "--set queue.enabled=false"),
+        ("queue.existingTlsSecret=misspelled", "does not exist"),
+        ("lock.existingCredentialsSecret=ds-queue-credentials", "Copy cluster.secret"),
+        ("store.existingCredentialsSecret=ds-queue-credentials", "Copy master.key"),
+        (
+            "store.existingTlsSecret=ds-store-tls,store.witness.existingTlsSecret=ds-lock-tls",
+            "--set store.enabled=false",
+        ),
+        ("clusterDomain=example.org", "keep the old value"),
+    ):
+        require_refusal(shell, f"{UPGRADE} --set {setting}", message)
+    assert get_pod_ids(shell) == pods
+
+    settings = []
+    for name, data in secrets.items():
+        _, component, kind = name.split("-")
+        create_secret(shell, f"copy-of-{name}", data)
+        key = component.replace("witness", "store.witness")
+        settings.append(f"{key}.existing{kind.title()}Secret=copy-of-{name}")
+    shell.run(f"{UPGRADE} --dry-run=server --set {','.join(settings)}")
 
 
 def test_upgrade_keeps_the_secrets(shell, shop):
@@ -291,6 +344,9 @@ def test_reinstall_reuses_volumes_and_secrets(shell, shop):
         shell.run(f"kubectl get secret {name} -o yaml > copy.yaml", "kubectl delete -f copy.yaml")
         require_refusal(shell, "helm install ds deploy/chart", message)
         shell.run("kubectl create -f copy.yaml")
+    require_refusal(
+        shell, "helm install ds deploy/chart --set clusterDomain=cluster.loc", "does not cover"
+    )
 
     shell.run("helm install ds deploy/chart --wait --set renderSecrets=true")
     assert get_secrets(shell) == secrets
@@ -327,3 +383,73 @@ def test_rendered_manifests_and_rolling_update_with_much_data(shell, shop):
             restart_all_pods_in_turn(shell)
     for pod in get_objects(shell, "pods").values():
         assert pod["status"]["containerStatuses"][0]["restartCount"] == 0
+
+
+def test_scaling_to_zero_stops_all_pods(shell, shop):
+    shell.run(f"kubectl scale statefulset {RELEASE} --replicas=0")
+    wait_for_no_pods(shell)
+
+
+def test_correction_reaches_services_that_are_down(shell, shop):
+    """Install the first released chart with a mistake, in a namespace for the remaining tests."""
+    old_chart = released_file("0.7.0", "deploy/chart")
+    new_values = (
+        "serviceAccount.create=true,networkPolicy.enabled=true,queue.service.type=NodePort,"
+        "lock.resources.limits.memory=1.5Gi,lock.extraEnv[0].name=TZ,lock.extraEnv[0].value=UTC"
+    )
+    upgrade = f"helm upgrade ds deploy/chart --reuse-values --set '{new_values}'"
+    shell.run(
+        "kubectl create namespace second",
+        "kubectl label namespace second pod-security.kubernetes.io/enforce=restricted",
+        "kubectl config set-context --current --namespace second",
+        f"helm install ds {old_chart} --set image.tag=missing",
+        upgrade,
+        "helm rollback ds",
+    )
+    until_blocking(
+        lambda: shell.run("kubectl get pods").count("ErrImageNeverPull") == 12,
+        "all pods to fail",
+        timeout_s=300,
+        poll_s=1,
+    )
+    notes = shell.run(f"{upgrade} --set image.tag=local")
+    command = shell_lines("deploy/kubernetes.md", "Apply a correction while a service is down")
+    assert " ".join(command).split() == notes.replace("-n second", "").split("ready:")[-1].split()
+    shell.run(*command)
+    wait_for_pods(shell)
+    assert shell.run("kubectl exec ds-lock-0 -- printenv TZ") == "UTC"
+
+
+def test_stopped_service_adopts_other_secrets(shell, shop):
+    manifests = shell.run(
+        "helm template ds deploy/chart --set renderSecrets=true --show-only templates/secrets.yaml"
+    )
+    secrets = {item["metadata"]["name"]: item["data"] for item in yaml.safe_load_all(manifests)}
+    for kind in ("tls", "credentials"):
+        create_secret(shell, f"own-{kind}", secrets[f"ds-queue-{kind}"])
+    shell.run("kubectl exec ds-queue-0 -- message-queue produce orders kept-message")
+    shell.run(*shell_lines("deploy/kubernetes.md", "Change the Secrets of a running service"))
+    assert "kept-message" in shell.run("kubectl exec ds-queue-2 -- message-queue backup -")
+
+
+def test_only_a_signal_ends_the_wait_of_a_terminating_pod(shell, shop):
+    def count_checks():
+        return shell.run("kubectl logs ds-store-1").count("is not safe to stop")
+
+    shell.run("kubectl cordon -l kubernetes.io/os=linux")
+    delete_pods(shell, "kubectl delete pod --now ds-store-0")
+    shell.run("kubectl delete pod ds-store-1 --wait=false")
+    until_blocking(count_checks, "the hook to wait", timeout_s=120, poll_s=1)
+    shell.run("kubectl delete pod ds-store-1 --wait=false --now")
+    target = count_checks() + 3
+    until_blocking(lambda: count_checks() >= target, "more checks", timeout_s=120, poll_s=1)
+
+    pod = get_pod_ids(shell)["ds-store-1"]
+    shell.run(*shell_lines("deploy/kubernetes.md", "Stop a pod that keeps terminating"))
+    shell.run("kubectl uncordon -l kubernetes.io/os=linux")
+    wait_for_pods(shell, replaced=[pod])
+
+
+def test_deleting_the_namespace_stops_all_pods(shell, shop):
+    shell.run("kubectl delete namespace second --wait=false")
+    wait_for_no_pods(shell)
