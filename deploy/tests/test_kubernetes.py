@@ -406,6 +406,7 @@ def test_correction_reaches_services_that_are_down(shell, shop):
         upgrade,
         "helm rollback ds",
     )
+    assert "ds-nodes" not in shell.run("kubectl get statefulsets -o yaml")
     until_blocking(
         lambda: shell.run("kubectl get pods").count("ErrImageNeverPull") == 12,
         "all pods to fail",
@@ -427,7 +428,7 @@ def test_stopped_service_adopts_other_secrets(shell, shop):
     secrets = {item["metadata"]["name"]: item["data"] for item in yaml.safe_load_all(manifests)}
     for kind in ("tls", "credentials"):
         create_secret(shell, f"own-{kind}", secrets[f"ds-queue-{kind}"])
-    shell.run("kubectl exec ds-queue-0 -- message-queue produce orders kept-message")
+    shell.run("kubectl exec ds-queue-0 -- message-queue send orders kept-message")
     shell.run(*shell_lines("deploy/kubernetes.md", "Change the Secrets of a running service"))
     assert "kept-message" in shell.run("kubectl exec ds-queue-2 -- message-queue backup -")
 

@@ -33,6 +33,9 @@ spec:
     spec:
       {{- with include "distributed-systems.serviceAccountName" $ }}
       serviceAccountName: {{ quote . }}
+      # Kubernetes copies the name to this deprecated field and back. Unless Helm owns both fields, a
+      # rollback therefore keeps the name, although it deletes the account.
+      serviceAccount: {{ quote . }}
       {{- end }}
       automountServiceAccountToken: false
       enableServiceLinks: false
