@@ -226,7 +226,8 @@ def test_extra_variables_and_volumes_reach_one_stateful_set(key, name):
     (container,) = pods[name]["containers"]
     assert container["env"][-1] == {"name": "TZ", "value": "UTC"}
     assert pods[name]["volumes"][-1] == {"name": "tmp", "emptyDir": {"medium": "Memory"}}
-    assert [x["name"] for x in container["volumeMounts"] if x["mountPath"] == "/tmp"] == ["tmp"]
+    mounts = container["volumeMounts"]
+    assert [x["name"] for x in mounts if x["mountPath"] == "/tmp"] == ["tmp"]  # noqa: S108
 
 
 def test_service_type_applies_only_to_the_service_for_clients():
@@ -284,12 +285,13 @@ def test_wait_of_a_node_that_is_never_safe_to_stop(
     tmp_path, missing, start_s, end_s, is_peer_up, duration_s
 ):
     """Run the preStop hook on a virtual clock, while the names in `missing` do not resolve."""
+    peer_code = 0 if is_peer_up else 1
     programs = {
         "date": "cat clock",
         "sleep": "echo $(($(cat clock) + $1)) > clock",
         "getent": f"""case $2 in {missing})
             [ $(cat clock) -lt {start_s} ] || [ $(cat clock) -gt {end_s} ];; esac""",
-        "secure-store": f"case $2 in --safe_to_stop) false;; --url) {str(is_peer_up).lower()};; esac",
+        "secure-store": f"case $2 in --safe_to_stop) false;; --url) exit {peer_code};; esac",
     }
     for name, script in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")

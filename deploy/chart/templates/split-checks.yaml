@@ -28,7 +28,9 @@ is down can therefore be corrected, and a change that has stalled can be reverte
           {{- $old := dig "data" dict (lookup "v1" "Secret" $namespace $oldName) }}
           {{- $new := dig "data" dict (lookup "v1" "Secret" $namespace $newName) }}
           {{- $problem := printf "The Secret %s would split the %s, because the pod %s is running with %s." $newName $workload.service $podName $oldName }}
-          {{- if not $new }}
+          {{- if and (not $old) (ne $workload.component "witness") }}
+            {{- fail (printf "The pod %s is running with the Secret %s, which no longer exists, so the chart cannot check whether %s would split the %s. Restore the old Secret, or %s" $podName $oldName $newName $workload.service $procedure) }}
+          {{- else if not $new }}
             {{- $problem = printf "%s The new Secret is empty or does not exist yet." $problem }}
           {{- end }}
 
