@@ -48,7 +48,8 @@ and `retry_after_s` where it applies. An item without a `cid` gets a response on
 `"cid":null`.
 
 * `produce`, `publish`, `nack` and `extend` work like the HTTP routes.
-* `ack` works like POST /ack. With `message_ids`, it also accepts `receipts`, one for each ID.
+* `ack` works like POST /ack. With `message_ids`, it also accepts `receipts`, one for each ID. With
+  `"more":true`, the node waits up to 3 ms for an ack without it, and stores them all in one commit.
 * `release` (`message_id`, `receipt`) returns an unprocessed message without counting an attempt.
 * `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`, `consumer?`) starts a
   subscription. Deliveries arrive as `{"subscription": cid, "messages": […]}`, with messages in the
@@ -79,9 +80,9 @@ node may be able to serve them sooner.
 The node pings an idle connection every second, and closes it after 30 seconds of silence.
 
 If the client requests the WebSocket subprotocol `message-queue.2`, the first item that it receives
-is `{"node", "owners", "max_frame_bytes"}`: the node's address, the address of each partition's
-owner or null, and the limit on a client's frame. The item is repeated whenever an owner changes.
-Sending requests to the owner saves a network hop.
+is `{"node", "owners", "max_frame_bytes", "gathers_acks"}`: the node's address, the address of each
+partition's owner or null, the limit on a client's frame, and whether `ack` accepts `more`. The item
+is repeated whenever an owner changes. Sending requests to the owner saves a network hop.
 
 The limits are 1000 items per frame, 4096 items in flight (429), 1024 subscriptions, and 1000 credit
 per subscription. Responses can arrive in any order.
@@ -120,6 +121,8 @@ class AckItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
     receipts: Annotated[list[ReceiptText | None], Meta(max_length=MAX_BATCH)] | None = None
     delivery: DeliveryReceipt | None = None
     """The receipt of a whole delivery. It replaces all the fields above."""
+    more: bool = False
+    """Whether the client continues to work, so that this ack may wait briefly for the next ones."""
     cid: Cid | None = None
 
 
@@ -308,7 +311,9 @@ def encode_delivery(subscription: Cid, response: Response) -> bytes:
 
 def encode_owners(node: str, owners: Sequence[str | None], max_frame_bytes: int) -> bytes:
     """Encode the item that reports this node's address and the owner of each partition."""
-    return _json.encode({"node": node, "owners": owners, "max_frame_bytes": max_frame_bytes})
+    return _json.encode(
+        {"node": node, "owners": owners, "max_frame_bytes": max_frame_bytes, "gathers_acks": True}
+    )
 
 
 def encode_subscription_error(subscription: Cid, response: Response) -> bytes:

@@ -5,8 +5,8 @@ subscription has a *feeder* task that consumes while the subscription has *credi
 further messages that the client will accept.
 
 A *step* is the processing of one event, such as an incoming frame (see `step_scheduler.py`).
-Acks that arrive on any stream in the same step are sent to their leaders together. All output that
-one step produces for a client is sent as one frame.
+Acks that arrive on any stream in the same step are sent to their leaders together, along with any
+earlier acks that had `more`. All output that one step produces for a client is sent as one frame.
 
 The numbers of connections, subscriptions and items in flight are limited, and so is credit. If a
 client does not read its output, the server stops reading the client's input.
@@ -105,6 +105,12 @@ MAX_DELIVERY_DEFER_S = 0.03
 
 This applies only while the client holds unsettled messages for at least half its initial credit.
 """
+MAX_ACK_GATHER_S = 0.003
+"""How long an ack with `more` waits for the next ones.
+
+Without this wait, a worker's first ack would start a commit of its own, and the following acks
+would wait for that commit as well as for theirs.
+"""
 _EMPTY_POLL_BACKOFF_S = (0.05, 0.2)
 _ERROR_BACKOFF_S = (0.1, 0.5)
 _RareItem = (
@@ -135,8 +141,10 @@ class Streams:
         self._open: set[_Stream] = set()
         self._closed = False
         self._loop = asyncio.get_running_loop()
-        self.acks: list[PendingAck] = []
-        """Acks from all streams in the current step, to be sent to their leaders together."""
+        self._acks: list[PendingAck] = []
+        """Acks from all streams, to be sent to their leaders together."""
+        self._gather_timer: asyncio.TimerHandle | None = None
+        """Set while all of `_acks` have `more`. Otherwise, they are sent when the step ends."""
         self.deferred: dict[_Stream, float] = {}
         """The deadline of each stream whose deliveries wait for an ack's response, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
@@ -192,9 +200,19 @@ class Streams:
         self._closed = True
         await asyncio.gather(*(stream.stop() for stream in list(self._open)))
 
+    def add_ack(self, ack: PendingAck, more: bool) -> None:
+        """Collect an ack until the step ends or, with `more`, for `MAX_ACK_GATHER_S` at most."""
+        if more and not self._acks:
+            self._gather_timer = self._loop.call_later(MAX_ACK_GATHER_S, self.settle)
+        elif not more and (self._gather_timer or not self._acks):
+            self.scheduler.at_end(self.settle)
+        self._acks.append(ack)
+
     def settle(self) -> None:
         """Send the collected acks to their leaders."""
-        acks, self.acks = self.acks, []
+        if self._gather_timer is not None:
+            self._gather_timer.cancel()
+        acks, self._acks, self._gather_timer = self._acks, [], None
         if acks:
             # The acks count as one client. `_begin` calls this while another sender is set.
             sender, self.scheduler.sender = self.scheduler.sender, self.scheduler.sender or self
@@ -346,10 +364,7 @@ class _Stream:
         elif type(item) is AckItem:
             if item.delivery is None:
                 ack = pending_ack_from_item(item, partial(self._on_acked, item.cid), self._patterns)
-                acks = self._streams.acks
-                if not acks:
-                    self._scheduler.at_end(self._streams.settle)
-                acks.append(ack)
+                self._streams.add_ack(ack, item.more)
                 self._in_flight += 1
                 self._acks_in_flight += 1
                 return

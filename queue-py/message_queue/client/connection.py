@@ -272,18 +272,23 @@ class StreamConnection:
             return last_reply
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
 
-    def send_now(self, partition: int, item: dict[str, Any]) -> asyncio.Future[Reply | None]:
-        """Make a first attempt at a repeatable item, and write it before returning if possible.
+    def send_ack_now(
+        self, partition: int, item: dict[str, Any], more: bool
+    ) -> asyncio.Future[Reply | None]:
+        """Make a first attempt at an ack, and write it before returning if possible.
 
-        The future receives the response, which may be a temporary error, or None after a short
-        timeout. In either case, the caller continues with `request`.
+        `more` tells the node that the next job starts without waiting for the response. The future
+        receives the response, which may be an error, or None after a short timeout. In either
+        case, the caller continues with `request`.
         """
         route, future = self._routes[partition], self._loop.create_future()
+        if more and route.open_link is not None and route.open_link.gathers_acks:
+            item["more"] = True
         item["cid"] = cid = self.next_cid()
         deadline = Deadline(self.ticker, self._loop.time() + SINGLE_ROUND_TIMEOUT_S)
         self._submit(route, PendingRequest(cid, encode(item), partition, True, deadline, future))
         if route.open_link is not None:
-            route.open_link.flush()
+            route.open_link.flush(lingers=False)  # The next job's own requests must not wait.
         return future
 
     async def pause(self, pause_s: float) -> None:

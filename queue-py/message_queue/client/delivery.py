@@ -102,6 +102,10 @@ class DeliverySource(Protocol):
     def free_slot(self) -> None:
         """Record that a message was settled, which frees one credit."""
 
+    @property
+    def can_continue(self) -> bool:
+        """Whether the next job can start after one more overlapped ack."""
+
     def track_ack(self, confirmation: Coroutine[Any, Any, None]) -> None:
         """Run the wait for an overlapped ack's response in the background."""
 
@@ -351,7 +355,7 @@ class Delivery:
         self.has_overlapped_ack, self._batch, first_attempt = True, None, None
         if monotonic_ms() <= self._expires_ms and not self.lost:
             item = {"op": "ack", "message_id": self.id, "receipt": self.receipt}
-            first_attempt = self.session.connection.send_now(self.partition, item)
+            first_attempt = self.session.connection.send_ack_now(self.partition, item, self._subscription.can_continue)
         self._subscription.track_ack(self._confirm_ack(first_attempt))
 
     async def _confirm_ack(self, first_attempt: Awaitable[Reply | None] | None) -> None:

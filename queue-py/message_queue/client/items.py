@@ -36,6 +36,7 @@ class Reply(msgspec.Struct, gc=False):
     node: str | None = None
     owners: list[str | None] | None = None
     max_frame_bytes: int | None = None
+    gathers_acks: bool = False
 
     @property
     def definite(self) -> bool:

@@ -121,6 +121,7 @@ class Link(Receiver):
         address: The address by which the cluster knows the node.
         owners: The address of each partition's owner, or None where the node knows no owner.
         max_frame_bytes: The node's limit on a frame.
+        gathers_acks: Whether the node accepts `more` in an ack. Release 0.7.0 does not.
         pending: The requests that await a response, by `cid`, oldest first.
         subscriptions: The subscriptions on this link, by `cid`.
         close_code: The code with which the node closed the connection, if it did.
@@ -134,6 +135,7 @@ class Link(Receiver):
         self.address = ""
         self.owners: list[str | None] = []
         self.max_frame_bytes = MAX_FRAME_BYTES
+        self.gathers_acks = False
         self.pending: dict[int, PendingRequest] = {}
         self.subscriptions: dict[int, CreditSource] = {}
         self.is_late = self.is_lost = False
@@ -255,12 +257,15 @@ class Link(Receiver):
         if not (self.is_lost or self._is_inherited()):
             self._flush_scheduler.add(self)
 
-    def flush(self) -> None:
-        """Send the batched items and the pending credit, in frames of limited size."""
+    def flush(self, *, lingers: bool = True) -> None:
+        """Send the batched items and the pending credit, in frames of limited size.
+
+        With `lingers`, later items wait for the response (see `flushing.py`).
+        """
         self._is_sequential = False
         if self._protocol.state is not State.OPEN:
             return
-        if requests := list(map(type, self._batched)).count(PendingRequest):
+        if lingers and (requests := list(map(type, self._batched)).count(PendingRequest)):
             self._flush_scheduler.on_requests_sent(self, requests)
         items = [
             entry if isinstance(entry, bytes) else entry.final_item() for entry in self._batched
@@ -409,6 +414,7 @@ class Link(Receiver):
             self._fail(ConnectionAbortedError(0, _OUTDATED_NODE))
             return
         self.address, self.owners, self.max_frame_bytes = item.node, owners, item.max_frame_bytes
+        self.gathers_acks = item.gathers_acks
         if self._opened.done():
             self._listener.on_change(self)
         else:

@@ -213,6 +213,11 @@ class Subscription:
         """The number of running jobs and unconfirmed acks."""
         return self._unsettled - len(self._buffer) + len(self.acks)
 
+    @property
+    def can_continue(self) -> bool:
+        """Whether the next job can start after one more overlapped ack."""
+        return bool(self._buffer) and self._unfinished + 1 < self._prefetch
+
     async def _prepare_to_start(self, delivery: Delivery) -> None:
         """Wait until a suspect message can run in isolation, and confirm an uncertain lease."""
         if delivery.fields.suspect or self.session.suspect is not None:
