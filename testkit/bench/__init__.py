@@ -16,6 +16,14 @@ Profiles of the clients and the nodes, on two 2 GHz Xeon cores, show what limits
   frames.
 * **One contended lock.** Each change of the holder needs one commit and one round trip, which
   cannot overlap.
+* **The default worker loop.** Each message waits for one commit. The client accounts for a fifth of
+  the CPU time, and the nodes' appends, syncs and peer messages for most of the rest.
+* **A worker with `overlap_acks`.** Ten empty jobs and their ten writes to the socket take about
+  1 ms, and then the worker waits for their commit. With 2 ms per sync, that wait takes at least
+  3.5 ms, so even a client that took no time could not reach 2,900 messages per second.
+* **The blocking worker.** From the end of one 1 ms job to the start of the next, about 275 µs
+  pass: 85 for writing the ack, 115 for two switches between threads, and 75 in the background
+  loop. `pika` has no second thread, so it cannot send heartbeats while a job runs.
 * **Cache writes.** A `set` wakes a process four times. That matters most for a single caller,
   because nothing else can use the waiting time. With 32 tasks, both cores are nearly busy, and
   three or four writes share a step. The nodes spend about a quarter of their time on sending

@@ -273,7 +273,7 @@ class StreamConnection:
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
 
     def send_ack_now(
-        self, partition: int, item: dict[str, Any], more: bool
+        self, partition: int, item: dict[str, Any], *, more: bool
     ) -> asyncio.Future[Reply | None]:
         """Make a first attempt at an ack, and write it before returning if possible.
 

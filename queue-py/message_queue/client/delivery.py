@@ -355,7 +355,9 @@ class Delivery:
         self.has_overlapped_ack, self._batch, first_attempt = True, None, None
         if monotonic_ms() <= self._expires_ms and not self.lost:
             item = {"op": "ack", "message_id": self.id, "receipt": self.receipt}
-            first_attempt = self.session.connection.send_ack_now(self.partition, item, self._subscription.can_continue)
+            first_attempt = self.session.connection.send_ack_now(
+                self.partition, item, more=self._subscription.can_continue
+            )
         self._subscription.track_ack(self._confirm_ack(first_attempt))
 
     async def _confirm_ack(self, first_attempt: Awaitable[Reply | None] | None) -> None:

@@ -7,6 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
+from message_queue.api import stream
 from message_queue.client import LeaseLost
 from queue_support.sim.client_world import simulate
 
@@ -201,4 +202,58 @@ def test_next_message_of_a_group_arrives_after_the_previous_ack_is_stored(tmp_pa
         await world.program().run(work())
         assert finished == list(range(50))
 
+    simulate(1, tmp_path, scenario, initial_nodes=3)
+
+
+def test_node_stores_the_acks_of_short_jobs_together(tmp_path, monkeypatch):
+    sizes, settle = [], stream.settle
+
+    def record_size(acks, *args):
+        sizes.append(len(acks))
+        settle(acks, *args)
+
+    async def scenario(world):
+        async def work():
+            async with world.client() as client:
+                async for message in client.consume("jobs", prefetch=10, overlap_acks=True):
+                    async with message:
+                        await asyncio.sleep(0.0001)
+                    if message.body == 199:
+                        break
+
+        await world.produce("jobs", 200)
+        await find_owner(world)
+        await world.program().run(work())
+
+    monkeypatch.setattr(stream, "settle", record_size)
+    simulate(1, tmp_path / "gathered", scenario, initial_nodes=3)
+    gathered = len(sizes)
+    sizes.clear()
+    monkeypatch.setattr(stream, "MAX_ACK_GATHER_S", 0)
+    simulate(1, tmp_path / "immediate", scenario, initial_nodes=3)
+    assert 0 < 2 * gathered < len(sizes)
+
+
+@pytest.mark.parametrize("traffic", ["one group", "prefetch 1", "each job produces"])
+def test_worker_never_waits_for_the_gathering_of_its_acks(tmp_path, monkeypatch, traffic):
+    async def scenario(world):
+        async def work():
+            async with world.client() as client:
+                prefetch = 1 if traffic == "prefetch 1" else 10
+                async for message in client.consume("jobs", prefetch=prefetch, overlap_acks=True):
+                    async with message:
+                        if traffic == "each job produces":
+                            await client.produce("jobs", "result", delay=600)
+                    if message.body == 29:
+                        break
+
+        group = {"group_id": "order"} if traffic == "one group" else {}
+        messages = [{"body": n, **group} for n in range(30)]
+        await world.request("POST", "/produce", {"queue": "jobs", "messages": messages})
+        await find_owner(world)
+        started_s = world.loop.time()
+        await world.program().run(work())
+        assert world.loop.time() - started_s < stream.MAX_ACK_GATHER_S
+
+    monkeypatch.setattr(stream, "MAX_ACK_GATHER_S", 8.0)
     simulate(1, tmp_path, scenario, initial_nodes=3)

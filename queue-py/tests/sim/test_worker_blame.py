@@ -13,6 +13,7 @@ from queue_support.sim.workers import FOREVER_S, start_consumer, start_http_cons
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 CONSUME_OPTIONS = [
     pytest.param({}, id="default"),
+    pytest.param({"overlap_acks": True}, id="overlap_acks"),
 ]
 """The variants of the worker's loop, as further options for `consume`."""
 

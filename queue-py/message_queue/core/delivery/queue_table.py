@@ -49,7 +49,7 @@ ENTRY_BYTES = 640
 """The measured memory overhead of an entry, in addition to its body."""
 QUEUE_BYTES = 3400
 """The measured memory overhead of a queue, in addition to its messages."""
-MAX_IDLE_QUEUES = 100
+MAX_IDLE_QUEUES = 250
 """The number of idle queues that a partition remembers (see `QueueTable.drop_if_idle`)."""
 MIN_ACTIVATED = 64
 MAX_ACTIVATED = 256
