@@ -1,6 +1,7 @@
 """Run the examples on the queue's pages about HTTP, commands and Python as they are written."""
 
 import ast
+import asyncio
 import json
 import os
 import shutil
@@ -155,3 +156,23 @@ async def test_long_job_example_stops_at_a_loss(tmp_path):
         async with await anext(client.consume("albums")) as redelivered:
             assert redelivered.id == message.id
     assert resized == ["cat.png"]
+
+
+async def test_overlap_example_drains_a_queue(tmp_path):
+    example = python_program("queue-py/docs/python.md", "Speed up a worker with short jobs")
+    code = compile(example, "<manual>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    resized = []
+
+    async with (
+        service_cluster("queue", main_file_of("queue"), tmp_path) as cluster,
+        QueueClient(cluster.urls) as client,
+    ):
+        await client.produce_many("jobs", range(100))
+        names = {"q": client, "resize": resized.append}
+        worker = asyncio.create_task(eval(code, names))  # noqa: S307 - our manual
+        await until(lambda: len(resized) == 100, "all jobs have run")
+        await client.close()
+        await worker
+        stats = await send(cluster, 0, "/queues/jobs")
+    assert resized == list(range(100))
+    assert (stats["ready"], stats["in_flight"]) == (0, 0)
