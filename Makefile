@@ -91,7 +91,7 @@ wheels: ## Check that all requirements have wheels for each supported platform a
 
 shell: ## Check the shell scripts with shellcheck, which is installed from PyPI if it is missing.
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
-	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/lib.sh .ci/run .ci/release nodekit/deployment/templates/*.sh deploy/tests/*.sh deploy/tests/*/*.sh
+	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/*.sh .ci/windows/*.sh .ci/run .ci/release nodekit/deployment/templates/*.sh deploy/tests/*.sh deploy/tests/*/*.sh
 
 workflows: ## Check the GitHub Actions workflow. This needs actionlint.
 	actionlint
@@ -156,9 +156,9 @@ figures: $(if $(filter .run/bench/%,$(BENCH_PYTHON)),bench-environment) ## Measu
 	$(BENCH_PYTHON) -m testkit.bench.chart
 
 windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]
-	@command -v windows >/dev/null || { echo "error: the 'windows' command, which runs Windows programs, is not installed"; exit 1; }
-	windows python scripts/environment.py .run/windows $(FULL_REQUIREMENTS)
-	TEST_TIMEOUT_SCALE=6 windows .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
+	.ci/windows/install.sh
+	.ci/windows/run.py python scripts/environment.py .run/windows $(FULL_REQUIREMENTS)
+	TEST_TIMEOUT_SCALE=6 .ci/windows/run.py .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
 	  --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
 
 start: ## Start all clusters, or one: [SERVICE=lock]

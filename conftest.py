@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterable
 from importlib.metadata import distributions
@@ -64,6 +65,13 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.suite is None and find_missing(FULL_REQUIREMENTS):
         config.option.suite = "quick"
         config.stash[_SKIP_REASON] = f"The full suite needs {format_advice([FULL_REQUIREMENTS])}"
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Append each passed test to the file that `PASSED_TESTS` names, for the release run."""
+    if report.when == "call" and report.passed and (path := os.environ.get("PASSED_TESTS")):
+        with Path(path).open("a", encoding="utf-8") as file:
+            print(report.nodeid.partition("[")[0], file=file)
 
 
 def pytest_terminal_summary(

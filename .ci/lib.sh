@@ -1,8 +1,9 @@
 # shellcheck shell=bash
 # Functions and variables that the gate (.ci/run) and the release run (.ci/release) share.
 #
-# Both install missing tools (with apt only as root), and stop all clusters on exit. Their exit code
-# is that of the first step that fails. At the end, they list the steps that they have skipped.
+# Both install missing tools, with apt if they run as root and from conda-forge if micromamba is
+# installed. They stop all clusters on exit. Their exit code is that of the first step that fails. At
+# the end, they list the steps that they have skipped, each with its remedy.
 #
 # TEST_WORKERS    Number of test processes. See scripts/test.sh.
 # PYTHON          Interpreter for a new .venv. Default: the system's, or an optimized build.
@@ -12,7 +13,6 @@
 # shellcheck source-path=SCRIPTDIR source=../scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
 cd "$ROOT" || exit 1
-INSTALLERS=$ROOT/../shared/tools # Optional installers for tools that Debian does not package.
 
 # Randomized tests use fixed seeds in CI, so that a failure points to a change in the code.
 export CI=true CHAOS_SEED=${CHAOS_SEED:-1}
@@ -24,6 +24,12 @@ OLDEST_PYTHON=3.11
 # shellcheck disable=SC2034  # Used by the scripts that source this file.
 NEWEST_PYTHON=3.15
 DEBIAN_PYTHON=/usr/bin/python3
+# Programs without which some tests are skipped, each with its Debian packages.
+OPTIONAL_TOOLS=(nft:nftables promtool:prometheus ip:iproute2 redis-server:redis-server nginx:nginx
+  haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime node:nodejs
+  "chromium-headless-shell:chromium-headless-shell fonts-dejavu-core")
+MICROMAMBA_REMEDY="install micromamba (https://mamba.readthedocs.io), so that CI can use conda-forge"
+UNAVAILABLE=3 # The exit code of an installer that lacks a prerequisite.
 background_pid=""
 
 # timed COMMAND...: run a command and print its duration.
@@ -45,16 +51,29 @@ step() {
   fi
 }
 
-# skip STEP REASON: record a step that cannot run on this machine.
+# skip STEP REMEDY: record a step that cannot run on this machine.
 skip() {
   printf '### skipped %s: %s\n' "$1" "$2" | tee -a "$SKIPPED_LOG"
 }
 
-# step_with PROGRAM COMMAND...: run a step if an optional program is installed.
-step_with() {
-  local program=$1
-  shift
-  if command -v "$program" >/dev/null; then step "$@"; else skip "$*" "$program is not installed"; fi
+# unavailable REMEDY: end an installer that cannot work on this machine.
+unavailable() {
+  printf 'unavailable: %s\n' "$1" >&2
+  exit $UNAVAILABLE
+}
+
+# install_platform NAME INSTALLER: run an installer, and record a skip if it is unavailable.
+install_platform() {
+  local code=0 log=${SKIPPED_LOG%/*}/$1.log
+  "$2" >"$log" 2>&1 || code=$?
+  cat "$log"
+  [ "$code" = $UNAVAILABLE ] || return "$code"
+  skip "the tests on $1" "$(sed -n 's/^unavailable: //p' "$log")"
+}
+
+# is_skipped STEP: succeed if this run has recorded a skip of the step.
+is_skipped() {
+  grep -qF "### skipped $1: " "$SKIPPED_LOG"
 }
 
 # in_background FUNCTION [ARGUMENT...]: start a function in a process group of its own, and collect its output.
@@ -85,11 +104,8 @@ retry() {
   return 1
 }
 
-# run_installer PROGRAM: install an optional program that Debian does not package.
-run_installer() {
-  if [ "$(id -u)" = 0 ] && ! command -v "$1" >/dev/null && [ -x "$INSTALLERS/$1/install" ]; then
-    retry "$INSTALLERS/$1/install"
-  fi
+can_install_packages() {
+  [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null
 }
 
 # Succeed if this is Debian or a derivative, and its own Python is a supported version.
@@ -104,32 +120,27 @@ can_create_venv() {
 }
 
 install_tools() {
-  local tool missing=()
+  local tool entry packages missing=()
   for tool in shellcheck curl openssl make; do
     command -v "$tool" >/dev/null || missing+=("$tool")
   done
   UV_PYTHON_DOWNLOADS=never find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)
-  # nftables, Prometheus, Redis, nginx, HAProxy, a C compiler, faketime, Chromium and PowerShell
-  # are optional. Tests that need a missing one are skipped.
-  if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
-    ! has_debian_python || can_create_venv "$DEBIAN_PYTHON" || missing+=(python3-venv)
-    command -v nft >/dev/null || missing+=(nftables)
-    command -v promtool >/dev/null || missing+=(prometheus)
-    command -v ip >/dev/null || missing+=(iproute2)
-    command -v redis-server >/dev/null || missing+=(redis-server)
-    command -v nginx >/dev/null || missing+=(nginx)
-    command -v haproxy >/dev/null || missing+=(haproxy)
-    command -v cc >/dev/null || missing+=(gcc libc6-dev)
-    command -v faketime >/dev/null || missing+=(faketime)
-    command -v chromium-headless-shell >/dev/null || missing+=(chromium-headless-shell fonts-dejavu-core)
+  can_install_packages || [ ${#missing[@]} = 0 ] || die "install these tools first: ${missing[*]}"
+  if can_install_packages && has_debian_python && ! can_create_venv "$DEBIAN_PYTHON"; then
+    missing+=(python3-venv)
   fi
-  run_installer pwsh
-  [ ${#missing[@]} -gt 0 ] || return 0
-  echo "missing tools: ${missing[*]}"
-  if ! command -v apt-get >/dev/null || [ "$(id -u)" != 0 ]; then
-    die "install these tools first: ${missing[*]}"
-  fi
-  install_without_services "${missing[@]}"
+  for entry in "${OPTIONAL_TOOLS[@]}"; do
+    tool=${entry%%:*}
+    read -ra packages <<<"${entry#*:}"
+    if command -v "$tool" >/dev/null; then
+      continue
+    elif can_install_packages; then
+      missing+=("${packages[@]}")
+    else
+      skip "the tests with $tool" "install Debian's ${packages[*]}, or run this as root"
+    fi
+  done
+  [ ${#missing[@]} = 0 ] || install_without_services "${missing[@]}"
 }
 
 # Debian starts a server when it installs the package, unless policy-rc.d forbids that. The tests
@@ -158,7 +169,7 @@ from_conda() {
 add_program() {
   command -v "$1" >/dev/null || timed retry from_conda "$1" "$2"
   PATH=$PATH:$ROOT/.run/$1/bin
-  command -v "$1" >/dev/null || skip "the tests with $1" "$1 is not installed"
+  command -v "$1" >/dev/null || skip "the tests with $1" "install $1, or $MICROMAMBA_REMEDY"
 }
 
 # preinstall VENV PYTHON FILE...: create an environment if necessary, and fill it with uv. This only
@@ -218,7 +229,7 @@ check_clients() {
     "$python" scripts/environment.py "$environment" "${files[@]}"
     pytest_in "$environment" @.ci/client-tests.txt
   else
-    skip "check_clients $1" "Python $1 is not installed"
+    skip "check_clients $1" "install Python $1, or $MICROMAMBA_REMEDY"
   fi
 }
 
@@ -238,7 +249,7 @@ audit_dependencies() {
   local code=0
   CI_AUDIT=required "$@" || code=$?
   if [ "$code" = 3 ] && [ "${CI_AUDIT:-}" != required ]; then
-    skip "the audit of the dependencies" "pip-audit could not look up every pinned version"
+    skip "the audit of the dependencies" "pip-audit could not look up every pin, so allow it to reach PyPI"
   else
     return "$code"
   fi
@@ -249,8 +260,8 @@ lint() {
   timed preinstall .run/lint "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}" .ci/requirements.txt docs/site/requirements.txt
   for target in style types layers bandit shell; do step make "$target"; done
   timed audit_dependencies .run/lint/bin/python .ci/vulnerabilities.py
-  command -v actionlint >/dev/null || timed retry from_conda actionlint actionlint=1.7.12
-  PATH=$PATH:$ROOT/.run/actionlint/bin step_with actionlint make workflows
+  add_program actionlint actionlint=1.7.12
+  if command -v actionlint >/dev/null; then step make workflows; fi
 }
 
 check_slow_files() {
@@ -321,6 +332,7 @@ set_up() {
   timed prepare .run/uv .ci/requirements-uv.txt
   timed create_test_environment
   add_program helm kubernetes-helm=4.2.0
+  add_program pwsh powershell=7.6.6
 }
 
 print_summary() {

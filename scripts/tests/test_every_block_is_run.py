@@ -4,10 +4,16 @@ This module scans the test files for calls whose arguments are a literal page na
 as `run_examples("README.md", "Run")`. To cover a new block, add a test with such a call. PowerShell
 blocks need none, because test_powershell.py runs them. The exceptions are the requests in the
 services' READMEs, which test_service_readmes.py runs in both shells with `run_section`.
+
+The gate checks only that such a test exists. The release run ends by repeating this module with
+`COVERING_TESTS`, the file of the tests that have passed in it. A skipped test then covers nothing.
 """
 
 import ast
+import os
 import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -36,7 +42,7 @@ TESTED_ELSEWHERE = {
     ("docs/data-directories.md", "Raise the fencing tokens"): "test_operating.py",
     ("docs/members.md", "Choose the lock manager's leader"): "test_operating.py",
     ("docs/members.md", "Run a lock manager with two ports"): "test_operating.py",
-    ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
+    ("cache-py/docs/python.md", ""): "test_manual_examples.py",
     ("distributed-lock-py/README.md", "Run the tests"): "test_plain_pytest.py",
     ("queue-py/README.md", "Run the tests"): "test_plain_pytest.py",
     ("cache-py/README.md", "Run the tests"): "test_plain_pytest.py",
@@ -44,19 +50,43 @@ TESTED_ELSEWHERE = {
 }
 
 
-@pytest.fixture(scope="module")
-def references() -> set[tuple[str, str, str]]:
-    """Return each (page, heading, language) that a test refers to."""
-    references = set()
-    for file in [*ROOT.glob("scripts/tests/test_*.py"), *ROOT.glob("deploy/tests/test_*.py")]:
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+def find_references(source: str, passed: Collection[str] | None) -> Iterator[tuple[str, str, str]]:
+    """Yield each (page, heading, language) that a file of tests refers to.
+
+    If `passed` gives the names of the tests that have passed, the other tests do not count. Helpers
+    and fixtures then count if any test has passed.
+    """
+    for statement in ast.parse(source).body:
+        function = getattr(statement, "name", "")
+        if passed is not None and not (function in passed if function[:5] == "test_" else passed):
+            continue
+        for node in ast.walk(statement):
             match node:
                 case ast.Call(ast.Name(name) | ast.Attribute(_, name), [ast.Constant(page), *rest]):
                     if all(isinstance(argument, ast.Constant) for argument in rest):
                         heading = rest[0].value if rest else ""
                         for language in LANGUAGES_BY_FUNCTION.get(name, ()):
-                            references.add((page, heading, language))
-    return references
+                            yield page, heading, language
+
+
+def passed_tests(file_name: str) -> set[str] | None:
+    """Return the tests of a file that have passed in the release run, or None in any other run."""
+    if "COVERING_TESTS" not in os.environ:
+        return None
+    lines = Path(os.environ["COVERING_TESTS"]).read_text("utf-8").splitlines()
+    return {line.partition("::")[2] for line in lines if f"/{file_name}::" in f"/{line}"}
+
+
+@pytest.fixture(scope="module")
+def references() -> set[tuple[str, str, str]]:
+    files = [*ROOT.glob("scripts/tests/test_*.py"), *ROOT.glob("deploy/tests/test_*.py")]
+    return {
+        reference
+        for file in files
+        for reference in find_references(
+            file.read_text("utf-8"), passed_tests(file.relative_to(ROOT).as_posix())
+        )
+    }
 
 
 def enclosing_sections(block: CodeBlock) -> set[tuple[str, str]]:
@@ -91,6 +121,19 @@ def test_every_block_is_tested(unreferenced_blocks):
 def test_exemptions_are_still_needed(unreferenced_blocks):
     sections = {section for block in unreferenced_blocks for section in enclosing_sections(block)}
     assert set(TESTED_ELSEWHERE) <= sections
+    assert [name for name in TESTED_ELSEWHERE.values() if passed_tests(name) == set()] == []
+
+
+@pytest.mark.parametrize(
+    ("passed", "pages"), [(None, "abc"), ({"test_a"}, "ac"), (set(), "")], ids=["gate", "one", "none"]
+)
+def test_skipped_test_covers_no_block(passed, pages):
+    source = """
+def test_a(): python_program("a")
+async def test_b(): python_program("b")
+def helper(): python_program("c")
+"""
+    assert "".join(page for page, _, _ in find_references(source, passed)) == pages
 
 
 def test_referenced_sections_exist(references):
