@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from functools import partialmethod
 
 import pytest
 
@@ -39,7 +40,9 @@ def peer_api(received: list[str]) -> Api:
     )
 
 
-async def test_proxy_queries_and_forwards_with_client_token() -> None:
+async def test_proxy_queries_and_forwards_with_client_token(monkeypatch) -> None:
+    # Windows refuses a connection only after 2 s, which exceeds the default timeout of a query.
+    monkeypatch.setattr(PeerProxy, "query_all", partialmethod(PeerProxy.query_all, timeout_s=30))
     received: list[str] = []
     unreachable_url = f"http://127.0.0.1:{free_port()}"
     async with serving(peer_api(received)) as (_, peer_port):

@@ -124,9 +124,7 @@ def test_exemptions_are_still_needed(unreferenced_blocks):
     assert [name for name in TESTED_ELSEWHERE.values() if passed_tests(name) == set()] == []
 
 
-@pytest.mark.parametrize(
-    ("passed", "pages"), [(None, "abc"), ({"test_a"}, "ac"), (set(), "")], ids=["gate", "one", "none"]
-)
+@pytest.mark.parametrize(("passed", "pages"), [(None, "abc"), ({"test_a"}, "ac"), (set(), "")])
 def test_skipped_test_covers_no_block(passed, pages):
     source = """
 def test_a(): python_program("a")

@@ -43,7 +43,7 @@ def test_make_installs_shellcheck_if_missing(tmp_path: Path) -> None:
     )
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.split() == [
-        *("-x", "scripts/lib.sh", ".ci/lib.sh", ".ci/run", ".ci/release"),
+        *("-x", "scripts/lib.sh", ".ci/*.sh", ".ci/windows/*.sh", ".ci/run", ".ci/release"),
         *("nodekit/deployment/templates/*.sh", "deploy/tests/*.sh", "deploy/tests/*/*.sh"),
     ]
 

@@ -200,14 +200,18 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def close_tasks(self) -> None:
         """Close all unfinished coroutines at the end of a run, and ignore their errors."""
         self.retain_tasks()
-        tasks, self._retained_tasks = self._retained_tasks, []
+        closed_count = 0
         # The nodes would log hundreds of tracebacks, which hide the cause of a failed run.
         with mock.patch.object(logging.Logger, "handle"):
-            for task in tasks:
-                coroutine = task.get_coro()
-                if isinstance(coroutine, CoroutineType) and not task.done():
-                    with suppress(Exception):
-                        copy_context().run(coroutine.close)
+            while tasks := self._retained_tasks[closed_count:]:
+                closed_count += len(tasks)
+                for task in tasks:
+                    coroutine = task.get_coro()
+                    if isinstance(coroutine, CoroutineType) and not task.done():
+                        with suppress(Exception):
+                            copy_context().run(coroutine.close)
+                self.retain_tasks()  # A `finally` block may have created further tasks.
+        self._retained_tasks = []
 
     def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any

@@ -74,3 +74,21 @@ def test_waiting_forever_raises_deadlock_error() -> None:
 
     with pytest.raises(DeadlockError):
         run_virtually(main, Random(1))
+
+
+def test_run_closes_the_tasks_that_its_cleanup_creates() -> None:
+    ticks: list[float] = []
+    cleanup = record_ticks(ticks)
+
+    async def main(loop: VirtualLoop) -> None:
+        async def work() -> None:
+            try:
+                await asyncio.sleep(100)
+            finally:
+                tasks.append(loop.create_task(cleanup))
+
+        tasks = [loop.create_task(work())]
+        await asyncio.sleep(1)
+
+    run_virtually(main, Random(1))
+    assert cleanup.cr_frame is None  # Otherwise, Python would warn that it was never awaited.

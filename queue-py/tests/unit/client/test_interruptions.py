@@ -90,6 +90,22 @@ def test_exit_at_a_time_limit_is_a_failure() -> None:
     assert not is_interrupted(lambda: signal.raise_signal(signal.SIGABRT), Server(), signal.SIGABRT)
 
 
+def test_ordinary_exception_after_a_stop_signal_is_a_failure() -> None:
+    def job() -> None:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        except SystemExit as error:
+            raise OSError("cannot save the partial result") from error
+
+    previous_handler = signal.signal(signal.SIGTERM, Server())
+    try:
+        with pytest.raises(OSError, match="partial result") as exc_info:
+            job()
+        assert not is_interruption(exc_info.value)
+    finally:
+        signal.signal(signal.SIGTERM, previous_handler)
+
+
 def test_other_base_exceptions() -> None:
     assert is_interruption(asyncio.CancelledError())
     assert is_interruption(BaseExceptionGroup("", [KeyboardInterrupt()]))
