@@ -151,8 +151,8 @@ nav:
       - Changelog: CHANGELOG.md
       - Security policy: SECURITY.md
   - Course:
-      - The tour: LEARN.md
-      - Tur (Bahasa Indonesia): LEARN.id.md
+      - The tour: docs/tour.md
+      - Tur (Bahasa Indonesia): docs/tour.id.md
       - Classroom tools: docs/classroom.md
       - Stories: stories/index.md
       - Labs:

@@ -37,13 +37,13 @@ def test_link_targets_exist(page: str) -> None:
             assert anchor in heading_anchors(target), f"{link}: no such heading"
 
 
-@pytest.mark.parametrize("page", ["LEARN.md", "LEARN.id.md"])
+@pytest.mark.parametrize("page", ["docs/tour.md", "docs/tour.id.md"])
 def test_tour_links_to_existing_definitions(page: str) -> None:
     """A link in the guided tour whose text is a name points to the file that defines it."""
     links = re.findall(r"\[`(\w+)`\]\(([\w./-]+\.py)\)", read_prose(ROOT / page))
     assert len(links) >= 20
     for name, path in links:
-        code = (ROOT / path).read_text(encoding="utf-8")
+        code = (ROOT / "docs" / path).read_text(encoding="utf-8")
         assert re.search(rf"^\s*(async )?(def|class) {name}\b", code, re.MULTILINE), (name, path)
 
 
@@ -54,11 +54,11 @@ def test_readme_images_exist(page: str) -> None:
     assert all((ROOT / image).is_file() for image in images)
 
 
-@pytest.mark.parametrize("name", ["README", "LEARN"])
+@pytest.mark.parametrize("name", ["README", "docs/tour"])
 def test_translation_has_the_same_sections_and_links(name: str) -> None:
     def outline(page: str) -> tuple[list[str], set[str]]:
         text = read_prose(ROOT / page)
-        targets = re.findall(r"\]\((?!#|README|LEARN)([^)\s]+)\)", text)
+        targets = re.findall(r"\]\((?!#|README|(?:docs/)?tour)([^)\s]+)\)", text)
         return re.findall(r"^#+", text, re.MULTILINE), set(targets)
 
     assert outline(f"{name}.id.md") == outline(f"{name}.md")

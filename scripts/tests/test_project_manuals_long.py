@@ -36,7 +36,7 @@ async def test_guided_tour(checkout, classroom_timeouts):
         logs = checkout.root.glob(".run/lock/node*.log")
         return sum(log.read_text().count("WON election") for log in logs)
 
-    for line in shell_lines("LEARN.md"):
+    for line in shell_lines("docs/tour.md"):
         if line.endswith(" heal"):
             await until(
                 lambda: count_elections() >= 2,
