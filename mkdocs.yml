@@ -7,6 +7,9 @@ hooks:
   - docs/site/hooks.py
 extra_css:
   - site.css
+extra:
+  polyfills:
+    - assets/iframe-worker.js # See docs/site/javascript.py.
 
 theme:
   name: material
@@ -46,6 +49,7 @@ markdown_extensions:
 
 plugins:
   - search
+  - offline # Lets the search work on a page that is opened from disk.
   - mkdocstrings:
       handlers:
         python:
@@ -113,6 +117,7 @@ nav:
           - Restart and upgrade: docs/upgrading.md
           - Back up and restore: docs/backups.md
           - Add, remove or replace a node: docs/members.md
+          - A lock manager with two ports: distributed-lock-py/docs/two-ports.md
           - The store's failover, keys and audit log: secure-app-py/docs/operating.md
       - Recover:
           - Lost disks, damage and clocks: docs/data-directories.md
@@ -120,33 +125,32 @@ nav:
           - Fault model: docs/fault-model.md
   - Reference:
       - Limits: docs/limits.md
-      - Details of all services: reference/common/details.md
+      - Clients: docs/client-reference.md
+      - Nodes and their logs: docs/node-reference.md
       - Lock manager:
           - Python API: reference/lock/python.md
           - HTTP API: reference/lock/http.md
           - Flags and subcommands: reference/lock/command.md
           - Metrics: reference/lock/metrics.md
-          - Details: reference/lock/details.md
       - Queue:
           - Python API: reference/queue/python.md
           - HTTP API: reference/queue/http.md
           - Flags and subcommands: reference/queue/command.md
           - Metrics: reference/queue/metrics.md
-          - Details: reference/queue/details.md
+          - Detailed rules: queue-py/docs/reference.md
       - Cache:
           - Python API: reference/cache/python.md
           - HTTP API: reference/cache/http.md
           - Flags and subcommands: reference/cache/command.md
           - Metrics: reference/cache/metrics.md
-          - Details: reference/cache/details.md
+          - Detailed rules: cache-py/docs/reference.md
       - Secure store:
           - Python API: reference/secure/python.md
           - HTTP API: reference/secure/http.md
           - Flags and subcommands: reference/secure/command.md
           - Metrics: reference/secure/metrics.md
-          - Details: reference/secure/details.md
+          - Vault's API: secure-app-py/docs/vault-reference.md
       - pytest fixtures: reference/fixtures.md
-      - Details of the course and the benchmarks: reference/tools/details.md
       - Glossary: docs/glossary.md
       - Changelog: CHANGELOG.md
       - Security policy: SECURITY.md
@@ -163,9 +167,11 @@ nav:
           - "Lab 4: Ring and quorums": testkit/labs/handouts/ring.md
           - "Lab 5: MESI": testkit/labs/handouts/mesi.md
           - "Lab 6: Access": testkit/labs/handouts/access.md
+      - Course reference: docs/course-reference.md
   - Evidence:
       - Speed: docs/speed.md
       - Measured outages: docs/outages.md
+      - Benchmark reference: docs/benchmark-reference.md
       - What has been tested: docs/tested.md
       - ASVS checklist: secure-app-py/docs/asvs.md
   - Development:

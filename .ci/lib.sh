@@ -105,7 +105,7 @@ can_create_venv() {
 
 install_tools() {
   local tool missing=()
-  for tool in shellcheck curl openssl make; do
+  for tool in shellcheck curl openssl make npm; do
     command -v "$tool" >/dev/null || missing+=("$tool")
   done
   UV_PYTHON_DOWNLOADS=never find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)

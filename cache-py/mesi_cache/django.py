@@ -18,31 +18,10 @@ SHA-256 of the full key, including its namespace.
 Of the extensions of django-redis, the backends have `ttl` and `delete_pattern`. The others, such as
 `keys`, `lock` and `expire`, are not available.
 
-By default, a call raises `CacheUnavailable` during an outage. Three options change that:
-
-* With `miss_on_outage`, reads treat an unavailable key as absent.
-* With `ignore_write_errors`, `set`, `add`, `set_many` and `touch` log a warning instead of raising.
-  The previous value can then reappear. `delete`, `clear` and `incr` still raise.
-* With `ignore_exceptions`, or django-redis's spelling `IGNORE_EXCEPTIONS`, no call raises. This
-  replaces the other two options. A skipped write or delete leaves the old value in the cache.
-
-With `ignore_exceptions`, a call that cannot reach its key has this result:
-
-| Operation | Result during an outage |
-| --- | --- |
-| Reads | The key is absent. `get_or_set` returns the computed value. |
-| `add`, `touch`, `delete` | False |
-| `set_many` | The keys are reported as failed. |
-| `incr`, `decr`, `incr_version` | None |
-| `delete_prefix`, `delete_pattern` | 0 |
-
-The first call of an outage waits up to `timeout` for a failover. `ClientCache` does not wait if all
-nodes refuse the connection. If that call fails, the next one waits up to 0.5 s while the process
-finds out which nodes are down. Later calls skip the keys of those nodes without waiting, until a
-background check finds that they respond again.
-
-A node that rejects writes because its disk is full counts as down, but deletes and `clear` still
-reach it. Mistakes, such as a wrong token or a value that cannot be pickled, still raise.
+By default, a call raises `CacheUnavailable` during an outage. With the option `miss_on_outage`,
+reads miss instead. With `ignore_write_errors`, most writes are skipped. With `ignore_exceptions`,
+no call raises. A skipped write or delete leaves the old value in the cache.
+cache-py/docs/reference.md lists the result of each call.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ Example:
     cache = flask_caching.Cache(app)
 
 Values are pickled and signed with `SECRET_KEY`. `SECRET_KEY_FALLBACKS` are accepted for reading.
-The notes of `mesi_cache.django` on warnings, outages, `add`, `incr` and `clear` apply here too.
+The notes of `mesi_cache.django` on warnings and outages apply here too.
 
 During an outage with `ignore_exceptions`, `set` and `clear` return False, `inc` and `dec` return
 None, and `delete_many` reports its keys as failed.

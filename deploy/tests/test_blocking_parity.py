@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import pydoc
+import re
 from importlib import import_module
 
 import pytest
@@ -58,3 +60,48 @@ def test_exception_classes_are_shared(module: str) -> None:
         exported = getattr(async_module, name)
         if isinstance(exported, type) and issubclass(exported, Exception):
             assert getattr(blocking_module, name) is exported
+
+
+CLIENTS = [
+    "lock_manager.LockClient",
+    "message_queue.QueueClient",
+    "message_queue.Message",
+    "mesi_cache.CacheClient",
+    "mesi_cache.CacheNode",
+    "secure_store.SecureClient",
+]
+BLOCKING_CLIENTS = [name.replace(".", ".blocking.") for name in CLIENTS]
+
+
+@pytest.mark.parametrize("name", BLOCKING_CLIENTS)
+def test_help_of_blocking_client_shows_no_asynchronous_usage(name: str) -> None:
+    text = pydoc.plain(pydoc.render_doc(name))
+    assert re.findall(r".*(?:\basync |\bawait |Async[GI]).*", text) == []
+
+
+@pytest.mark.parametrize("name", [name for name in BLOCKING_CLIENTS if "Message" not in name])
+def test_help_of_blocking_client_describes_its_arguments(name: str) -> None:
+    constructor = pydoc.locate(name).__init__
+    arguments = inspect.signature(constructor).parameters.keys() - {"self"}
+    assert arguments
+    assert [each for each in arguments if f"{each}:" not in constructor.__doc__] == []
+
+
+@pytest.mark.parametrize("name", CLIENTS + BLOCKING_CLIENTS)
+def test_help_describes_every_public_member(name: str) -> None:
+    undocumented = [
+        member.name
+        for member in inspect.classify_class_attrs(pydoc.locate(name))
+        if member.kind != "data" and not member.name.startswith("_")
+        if not inspect.getdoc(member.object)
+    ]
+    assert undocumented == []
+
+
+def test_help_lists_the_queue_clients_earlier_internals_apart() -> None:
+    own, _, inherited = pydoc.plain(pydoc.render_doc("message_queue.QueueClient")).partition(
+        "inherited from"
+    )
+    for name in ASYNC_ONLY_METHODS["QueueClient"]:
+        assert f" {name}(" not in own
+        assert f" {name}(" in inherited

@@ -15,6 +15,8 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files, InclusionLevel
+from mkdocs.structure.pages import Page
+from mkdocs.utils import get_relative_url
 
 ROOT = Path(__file__).resolve().parents[2]
 IMPORT_ROOTS = (
@@ -35,11 +37,14 @@ _BLOCK_OR_LINK = re.compile(
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the pages and pictures, the linked sources, the reference and the stories."""
+    """Add the pages and pictures, the linked sources, the reference, the stories and scripts."""
     sys.path[:0] = [str(ROOT / directory) for directory in IMPORT_ROOTS]
+    import javascript
     import reference
     import stories
 
+    for path, script in javascript.generate_files(ROOT / ".run/npm").items():
+        files.append(File.generated(config, path, content=script))
     for path, content in stories.generate_files().items():
         files.append(File.generated(config, path, content=content))
     linked_sources: set[str] = set()
@@ -61,6 +66,15 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             )
         )
     return files
+
+
+def on_page_content(html: str, page: Page, **_: object) -> str:
+    """Load Mermaid on the pages that have a diagram. The theme then does not download it."""
+    import javascript
+
+    if 'class="mermaid"' not in html:
+        return html
+    return f'{html}\n<script src="{get_relative_url(javascript.DIAGRAMS, page.url)}"></script>'
 
 
 def _find_pages(directory: Path) -> Iterator[str]:

@@ -1,8 +1,7 @@
 """The reference pages, generated from the code.
 
 Flags and subcommands come from each command's own help. Metrics and the HTTP API come from a
-cluster that runs on loopback while the site is built. details.toml lists the modules whose
-docstrings are pages too.
+cluster that runs on loopback while the site is built.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import inspect
 import io
 import json
 import tempfile
-import tomllib
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
@@ -27,8 +25,6 @@ from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS, TOKEN, Layout
 
 TITLES = {"lock": "Lock manager", "queue": "Queue", "cache": "Cache", "secure": "Secure store"}
-DETAILS_FILE = Path(__file__).with_name("details.toml")
-DETAILS_TITLES = TITLES | {"common": "All services", "tools": "Course and benchmarks"}
 # Public modules besides each package itself and its `blocking` module.
 EXTRA_MODULES = {"cache": ("mesi_cache.django", "mesi_cache.flask")}
 
@@ -36,8 +32,6 @@ EXTRA_MODULES = {"cache": ("mesi_cache.django", "mesi_cache.flask")}
 def generate_pages() -> dict[str, str]:
     """Return the Markdown of each reference page, by its path on the site."""
     pages = {"reference/fixtures.md": _fixtures_page()}
-    for name, sections in tomllib.loads(DETAILS_FILE.read_text("utf-8")).items():
-        pages[f"reference/{name}/details.md"] = _details_page(DETAILS_TITLES[name], sections)
     for name, layout in LAYOUTS.items():
         metrics, openapi = _query_cluster(layout)
         title = TITLES[name]
@@ -114,13 +108,6 @@ def _fixtures_page() -> str:
     return (
         f"# pytest fixtures\n\n::: testkit.fixtures.plugin\n{_MODULE_DOCSTRING_ONLY}\n"
         "::: testkit.fixtures.clusters.LiveCluster\n"
-    )
-
-
-def _details_page(title: str, modules: Mapping[str, str]) -> str:
-    return f"# {title}: details\n\n" + "\n".join(
-        f"## {heading}\n\n::: {module}\n{_MODULE_DOCSTRING_ONLY}"
-        for heading, module in modules.items()
     )
 
 

@@ -141,7 +141,7 @@ def _wrap_consume(
     """Wrap `consume` as a generator that starts a new subscription in a forked child."""
     subscribe = wrap_iterator(_release_unreceived(consume), _mark_received)
 
-    @wraps(consume)
+    @wraps(subscribe)
     def call(
         self: QueueClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[Message, None, None]:
@@ -222,7 +222,9 @@ class Message(Wrapped[client.Message]):
     def lost(self) -> bool:
         """Whether another consumer may have the message, so that the job should stop.
 
-        See `message_queue.client.Message.lost`.
+        This is true once the lease has run out or was rejected, the message was purged, or its
+        block was interrupted. After a job has seen that, the end of its block raises `LeaseLost`
+        instead of acking. `message_queue.Message.lost` lists all cases.
         """
         return self._inner.lost
 
@@ -300,9 +302,16 @@ class Message(Wrapped[client.Message]):
 class QueueClient(Blocking[client.QueueClient]):
     """A blocking client for the message queue.
 
-    It takes the same arguments as `message_queue.client.QueueClient`, and connects on first use.
-    Closing it returns prefetched messages to their queues. It is also closed when it is garbage
-    collected.
+    The client connects on first use, and fails over to another node when necessary. Threads and
+    greenlets may share it. Closing it returns prefetched messages to their queues. It is also
+    closed when it is garbage collected.
+
+    Example:
+        with QueueClient("127.0.0.1:8000,127.0.0.1:8001") as q:
+            q.produce("jobs", {"n": 1})
+            for message in q.consume("jobs"):
+                with message:
+                    print(message.body)
     """
 
     _client: client.QueueClient | None = None  # `__del__` also runs if `__init__` has raised.

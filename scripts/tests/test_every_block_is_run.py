@@ -35,12 +35,8 @@ TESTED_ELSEWHERE = {
     ("docs/data-directories.md", "Recover a lock manager"): "test_operating.py",
     ("docs/data-directories.md", "Raise the fencing tokens"): "test_operating.py",
     ("docs/members.md", "Choose the lock manager's leader"): "test_operating.py",
-    ("docs/members.md", "Run a lock manager with two ports"): "test_operating.py",
+    ("distributed-lock-py/docs/two-ports.md", ""): "test_operating.py",
     ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
-    ("distributed-lock-py/README.md", "Run the tests"): "test_plain_pytest.py",
-    ("queue-py/README.md", "Run the tests"): "test_plain_pytest.py",
-    ("cache-py/README.md", "Run the tests"): "test_plain_pytest.py",
-    ("secure-app-py/README.md", "Run the tests"): "test_plain_pytest.py",
 }
 
 

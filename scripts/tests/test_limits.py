@@ -180,7 +180,8 @@ def queue_limits() -> Limits:
                 memory_limit,
             ],
             "warning": [Fraction(str(queue(f"{budget}.WARNING_FRACTION")))],
-            "small queue": [share, ceiling, share * (ceiling - 1) * memory_limit],
+            "reserve": [ceiling - 1, (ceiling - 1) * memory_limit],
+            "small queue": [share, share * (ceiling - 1) * memory_limit],
         },
         "Topics and filters": {
             "of a topic": [queue("core.delivery.topics.MAX_SUBSCRIPTIONS")],

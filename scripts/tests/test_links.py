@@ -11,6 +11,15 @@ from scripts.tests.manual_pages import all_pages
 from scripts.tests.sandbox import ROOT
 
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
+PYTHON_LINK = re.compile(r"\[([^]]*)\]\(([^)\s#]+\.py)(?:#[^)]*)?\)")
+SHIPPED_PACKAGES = {"lock_manager", "message_queue", "mesi_cache", "secure_store", "nodekit"}
+# The pages whose subject is the code. All others are the user manual.
+DEVELOPER_PAGE = re.compile(
+    r"CONTRIBUTING\.md|docs/(architecture|tour|tour\.id)\.md|.*/(DESIGN|FORMATS)\.md"
+    r"|(nodekit|testkit|testkit/rehearsal)/README\.md"
+)
+# A file name, an identifier, or a word that announces source code.
+ANNOUNCES_CODE = re.compile(r"\.py\b|^`[^`]+`$|\b(docstring|source|code|tests?)\b")
 
 
 def read_prose(page: Path) -> str:
@@ -35,6 +44,32 @@ def test_link_targets_exist(page: str) -> None:
         assert target.exists(), f"{link}: no such file"
         if anchor:
             assert anchor in heading_anchors(target), f"{link}: no such heading"
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=pytest.mark.xfail(page == "docs/speed.md", reason="links to docstrings", strict=True))
+        for page in all_pages()
+        if not DEVELOPER_PAGE.fullmatch(page)
+    ],
+)
+def test_user_manual_links_only_to_python_files_that_it_names(page: str) -> None:
+    """A recipe or a test may be linked by its file name. Rules for users belong on a page."""
+    for text, path in PYTHON_LINK.findall(read_prose(ROOT / page)):
+        target = (ROOT / page).parent.joinpath(path).resolve().relative_to(ROOT)
+        assert SHIPPED_PACKAGES.isdisjoint(target.parts), f"{path}: link to a reference page"
+        assert target.name in text, f"[{text}]: name {target.name} in the link's text"
+
+
+@pytest.mark.parametrize(
+    "page",
+    [page for page in all_pages() if DEVELOPER_PAGE.fullmatch(page) and "DESIGN" not in page],
+)
+def test_developer_pages_announce_links_to_code(page: str) -> None:
+    """The design pages are left out, because they link each rule to the code that enforces it."""
+    links = PYTHON_LINK.findall(read_prose(ROOT / page))
+    assert [text for text, _ in links if not ANNOUNCES_CODE.search(text)] == []
 
 
 @pytest.mark.parametrize("page", ["docs/tour.md", "docs/tour.id.md"])

@@ -1,4 +1,4 @@
-"""A plain `pytest` works as the READMEs describe it, or names the requirements file to install."""
+"""A plain `pytest` works as the manual describes it, or names the requirements file to install."""
 
 import os
 import shutil
@@ -21,8 +21,8 @@ SERVICES = ["distributed-lock-py", "queue-py", "cache-py", "secure-app-py"]
 
 
 def link_packages(site, service, without=""):
-    """Fill a directory with only the packages that the README's test commands install."""
-    install, run = shell_lines(f"{service}/README.md", "Run the tests")
+    """Fill a directory with only the packages that the manual's test commands install."""
+    install, run = shell_lines("docs/running.md", "Run pytest yourself")
     assert run == "pytest"
     files = [ROOT / service / name for name in install.split(" -r ")[1:]]
     lines = [line for file in files for line in file.read_text().splitlines()]
@@ -52,7 +52,7 @@ def failure_line(result):
 
 
 @pytest.mark.parametrize("directory", ["distributed-lock-py/src", *SERVICES[1:]])
-def test_readme_installs_enough_to_collect_the_quick_suite(tmp_path, directory):
+def test_manual_installs_enough_to_collect_the_quick_suite(tmp_path, directory):
     link_packages(tmp_path, directory.partition("/")[0])
     result = collect(tmp_path, directory)
     assert result.returncode == 0, result.stdout[-3000:] + result.stderr

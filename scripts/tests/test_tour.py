@@ -1,4 +1,4 @@
-"""The commands in the guided tour (docs/tour.md), the classroom manual and testkit's README work."""
+"""The commands in the guided tour, the classroom manual and testkit's README work."""
 
 from __future__ import annotations
 

@@ -97,9 +97,12 @@ class _SocketClient(client.SecureClient):
 class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     """A blocking client for a pair of secure store nodes.
 
-    It uses plain sockets in the calling thread. Threads and greenlets may share it, and a forked
-    process opens its own connections. The arguments are those of
-    `secure_store.client.SecureClient`.
+    The client finds the primary and follows it after a failover. Each write is retried until its
+    outcome is known, and takes effect only once. Every request may raise `Unauthenticated`,
+    `Forbidden`, `Unavailable` or `Untrusted`.
+
+    Requests use plain sockets in the calling thread. Threads and greenlets may share the client,
+    and a forked process opens its own connections.
     """
 
     @signature_of(client.SecureClient)
@@ -135,7 +138,11 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
     def watch(
         self, prefix: str = "", *, last_id: str = "", exact: bool = False
     ) -> Generator[Change, None, None]:
-        """Start a watch, as described for `secure_store.client.SecureClient.watch`.
+        """Connect, and return the changes of keys as they happen.
+
+        To keep a copy of some keys, call this method, read the keys, and then iterate. If the
+        stream breaks or the primary changes, the client resumes where it left off. After a change
+        of the kind `lost`, read the keys again.
 
         Args:
             prefix: Only watch keys that start with this text.

@@ -1,13 +1,6 @@
 """Load generation at a fixed rate, to see whether a service stays level over time.
 
-The nodes' memory and disk use grow at first, even without a leak:
-
-* Memory grows for as long as a service must recognize retries. That is ten minutes for the lock
-  manager's sessions, and five minutes for the queue's messages.
-* The queue's log grows until its closed segments hold more than one segment of dead data, and
-  compaction then shrinks it. The first compaction also raises the memory use.
-* The store's disk use levels off only after 24 hours, because it rejects late duplicates for that
-  long.
+docs/benchmark-reference.md explains why memory and disk use grow at first, even without a leak.
 """
 
 from __future__ import annotations

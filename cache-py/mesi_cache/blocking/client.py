@@ -44,10 +44,18 @@ class _SocketClient(client.CacheClient):
 
 
 class CacheClient(BlockingCache, Blocking[client.CacheClient]):
-    """A blocking HTTP client. See `mesi_cache.CacheClient` for the arguments and methods.
+    """A blocking client for a running cache cluster.
 
-    Requests use plain sockets in the calling thread. A background thread is started only for the
-    copies of `capacity`, and for a memoized function that has no cached result.
+    The client retries a failed request on the other nodes until `timeout`, and never applies a
+    write twice. Every method can raise `CacheUnavailable` if no node can serve the request.
+
+    Threads and greenlets may share the client. Requests use plain sockets in the calling thread. A
+    background thread is started only for the copies of `capacity`, and for a memoized function that
+    has no cached result.
+
+    Example:
+        with CacheClient("127.0.0.1:8000,127.0.0.1:8001") as cache:
+            cache.set("city", "Balikpapan")
     """
 
     @signature_of(client.CacheClient)

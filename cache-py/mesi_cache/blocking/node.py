@@ -77,10 +77,11 @@ _prepared_loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 
 
 class CacheNode(BlockingCache, Blocking[_BackgroundNode]):
-    """A blocking embedded node. See `mesi_cache.CacheNode` for the arguments and methods.
+    """A member of the cache cluster that runs in this process, with blocking methods.
 
     The node starts on first use, runs in a background thread, and stops when the interpreter exits.
-    Hits are served in the calling thread.
+    Hits are served in the calling thread. The rules of `mesi_cache.CacheNode` for lists of
+    addresses and for data directories apply.
 
     If a process has used a node with a list of addresses from only one thread and then forks, as
     `gunicorn --preload` does, it first releases its address for the workers. Its next call claims

@@ -62,36 +62,12 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     With `capacity`, the client keeps a *near cache*, whose copies serve `get`, `get_many`, `entry`,
     `ttl` and memoized functions. Each hit returns a new object, which the caller may modify. Under
     gevent and eventlet, a hit does not switch to other greenlets, so a loop that polls a key must
-    sleep. `mesi_cache.client.near_cache` explains which keys are copied, how copies delay writes,
+    sleep. cache-py/docs/reference.md explains which keys are copied, how copies delay writes,
     and why a client may get none.
 
     Example:
         async with CacheClient("127.0.0.1:8000,127.0.0.1:8001") as cache:
             await cache.set("city", "Balikpapan")
-
-    Args:
-        urls: The addresses of one or more nodes, as a list or a comma-separated string. The default
-            is the environment variable `MESI_CACHE_URL`, or else `127.0.0.1:8000`.
-        token: A bearer token, or a function that returns the current one, for nodes that use
-            `--tokens_file`. The default is `MESI_CACHE_TOKEN`.
-        tls: An SSL context, or the path of a file with the certificates to trust. The default is
-            `MESI_CACHE_CA`.
-        timeout: How long a call keeps trying, in seconds or as a `timedelta`. The default is 5 s.
-        serializer: An object with `dumps` and `loads` that encodes values and memoized results,
-            such as a `PickleSerializer`. The default is JSON.
-        miss_on_outage: Whether reads treat an unavailable key as absent, within one second, instead
-            of raising `CacheUnavailable`. Writes always raise.
-        route_to_home: Whether to send each request to the node that stores its key, even if that
-            node is not in `urls`. The client does so only if `urls` has at least one node's own
-            address, or names each node separately. Pass False to use only `urls`, such as a node
-            on the same machine.
-        capacity: How many values to keep in this process, up to 64 MiB in total. Reading such a
-            copy needs no request, and never returns a stale value. The default of 0 keeps none.
-        timeout_s: An earlier name of `timeout`.
-
-    Raises:
-        TypeError: An argument has the wrong type.
-        ValueError: An argument or environment variable is invalid.
     """
 
     def __init__(
@@ -107,6 +83,33 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         capacity: int = 0,
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
+        """Create a client. It connects when it is first used.
+
+        Args:
+            urls: The addresses of one or more nodes, as a list or a comma-separated string. The
+                default is the environment variable `MESI_CACHE_URL`, or else `127.0.0.1:8000`.
+            token: A bearer token, or a function that returns the current one, for nodes that use
+                `--tokens_file`. The default is `MESI_CACHE_TOKEN`.
+            tls: An SSL context, or the path of a file with the certificates to trust. The default
+                is `MESI_CACHE_CA`.
+            timeout: How long a call keeps trying, in seconds or as a `timedelta`. The default is
+                5 s.
+            serializer: An object with `dumps` and `loads` that encodes values and memoized results,
+                such as a `PickleSerializer`. The default is JSON.
+            miss_on_outage: Whether reads treat an unavailable key as absent, within one second,
+                instead of raising `CacheUnavailable`. Writes always raise.
+            route_to_home: Whether to send each request to the node that stores its key, even if
+                that node is not in `urls`. The client does so only if `urls` has at least one
+                node's own address, or names each node separately. Pass False to use only `urls`,
+                such as a node on the same machine.
+            capacity: How many values to keep in this process, up to 64 MiB in total. Reading such a
+                copy needs no request, and never returns a stale value. The default of 0 keeps none.
+            timeout_s: An earlier name of `timeout`.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: An argument or environment variable is invalid.
+        """
         super().__init__(serializer, miss_on_outage=miss_on_outage)
         self._cluster = Cluster(
             read_settings("mesi_cache", urls, token, tls),

@@ -3,71 +3,8 @@
 Hits are served in the calling thread. The sessions run on the background loop, even for an asyncio
 client, because every write in the cluster would otherwise wait for a blocked application loop.
 
-## Which keys are copied
-
-After a miss, the client borrows the value from the node that stores it (the key's *home*), and has
-the copy a few milliseconds later. Its token needs only the `read` right. A new client starts to
-borrow once its first request has made it fetch the member list. A forked child starts without
-copies.
-
-* Once the near cache is full, a key must miss twice with the same value before it replaces the
-  least recently used copy. A scan therefore does not empty the near cache.
-* When a frequently read key is written, the client receives the new value within 50 ms.
-* A key that is written as often as this client reads it, such as a counter, stops being copied.
-* Absent keys are not remembered, so each read of one is a request.
-* The client returns its copies when a home changes or restarts, at `close`, and after five minutes
-  without a hit. It borrows them again after its next misses.
-
-## How a near cache delays writes
-
-A write is acknowledged only when every client has dropped its copy of that key, or has lost its
-lease. The lease lasts 0.8 s, or `--lease_ms` if that is shorter. A background thread in the client
-renews it and drops the copies. Writes to keys without such copies do not wait. Otherwise, the delay
-depends on the worker that holds the copy:
-
-* A worker that runs normally, or has blocked its event loop, costs one round trip.
-* Threads that compute in Python without pausing add the wait for the interpreter lock. That is tens
-  of milliseconds with one such thread, and up to one lease with eight.
-* A worker that has called `close` or has exited normally causes no delay. Neither does one that
-  gunicorn, uWSGI, uvicorn or Celery has recycled, reloaded or gracefully stopped.
-* A worker that is killed, frozen, suspended or cut off, or that holds the interpreter lock in C
-  code, costs at most one lease for each stall during which it has copies.
-
-A process that ends with `os._exit` or an unhandled signal counts as killed. Call `close` first, or
-leave `capacity` off for such processes. Examples are the jobs of RQ, the workers of a
-`multiprocessing.Pool` that is terminated instead of joined, and a uWSGI worker that `--die-on-term`
-interrupts during a request.
-
-A node that has lent copies and then crashes serves its keys 0.8 s later after its restart. A frozen
-worker can also delay a failover or a node's shutdown by up to one lease.
-
-In a node's `/metrics`, `near_hits` counts the reads of copies, which `hits` and `reads` do not
-include. If `near_lease_waits` keeps rising, workers are stalling or being killed.
-
-## After a worker has stalled
-
-A worker whose stall has delayed a write or cost it its lease keeps no copies for 2 s. If it stalls
-again within a minute after such a pause, the next pause is four times as long, up to two minutes.
-The worker then logs a warning with its process ID.
-
-A node adds up the delays beyond 100 ms for each combination of token and client address. If they
-exceed 3 s plus 5% of the elapsed time, those clients get no copies from it for about a minute.
-Behind a proxy, all clients have the proxy's address.
-
-## If a client gets no copies
-
-The client makes ordinary reads, and logs a warning with the reason after 15 to 30 s of misses. It
-needs a connection to each node, which it upgrades with `GET /near`. These are the usual causes:
-
-* A proxy passes no `Upgrade` header, or only that of WebSocket. Use a configuration from the
-  repository's `deploy` directory, or list the nodes' own addresses.
-* The client's URLs do not lead to every node, because of sticky sessions or `route_to_home=False`.
-  List every node, or balance the connections in turn.
-* The node returns 429, because clients with this token and address have delayed writes too much.
-  Find the workers that stall or get killed. The node's log has their address.
-
-uWSGI's master process keeps no copies. Neither do its workers if threads are disabled, and they log
-no warning about that.
+cache-py/docs/reference.md states which keys are copied, how copies delay writes, and why a client
+may get none.
 """
 
 from __future__ import annotations

@@ -15,30 +15,7 @@ a while, so that a restart does not evict values for which there is space again 
 Delaying the new backups instead would leave keys with a single copy. Hits and loads do not reach a
 key's backup, so after a failover, eviction follows the order of the writes.
 
-Each home orders its own keys, and evicts those that some node has cached later. It logs the number
-of evictions every ten seconds. While a node may exceed the limit for a stopped member, it starts to
-evict for disk space only when less than an eighth is free.
-
-## How much space a node needs
-
-A node needs up to five times `--store_bytes` of disk space. The factor is four to five for values
-of just over 1,000 bytes, each of which takes a page of 4 KiB. It is below two for values of up to
-800 bytes or above 4 KiB.
-
-Eviction follows the write, so a burst of writes can exceed `--store_bytes` briefly. It also pauses
-while a node discards the keys that have moved to other nodes.
-
-## When space is freed
-
-Expired values are removed about a minute after they expire, with or without a limit. The SQLite
-file shrinks once a fifth of its pages are empty. It keeps its size when a member returns and takes
-its keys back, because those keys are spread over all pages. The next failover reuses that space.
-
-A node whose disk fills up hands over its keys if the other members have room for them. With
-`--store_bytes`, it does so once less than an eighth of its usable space is free, but no earlier
-than at 256 MiB. If the others have no room, a node with that flag evicts values until a third of
-its usable space or 256 MiB is free, whichever is less. It then logs `evicted … for lack of disk
-space` and has a warning in `/readyz`. A node without that flag rejects writes instead.
+cache-py/docs/reference.md gives the thresholds, and the disk space that a node needs.
 """
 
 from __future__ import annotations

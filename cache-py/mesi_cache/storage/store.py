@@ -7,9 +7,6 @@ without a record is written, it gets a version above the floor of its bucket.
 
 A key's *last use* is the cluster time of its latest write or load, in microseconds. It is stored
 and copied with the key, so that the order of eviction survives restarts and handovers.
-
-Under a steady load, a node's usage thus grows until it has 10,000 tombstones, and floors in up to a
-million small rows. It also keeps 16 MiB of recent records in memory (see `main_memory.py`).
 """
 
 from __future__ import annotations

@@ -103,15 +103,46 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     _closes_last = True
 
     def holders(self, name: str) -> list[Holder]:
-        """Read the holders of a lock. See `lock_manager.LockClient.holders`."""
+        """Read the holders of a lock. The result reflects every grant and release before the call.
+
+        Args:
+            name: The name of the lock.
+
+        Returns:
+            The holders, or an empty list if the lock is free.
+
+        Raises:
+            Unavailable: No node responded in time.
+        """
         return run_inline(self._get_session().protocol.holders(name))
 
     def leader(self, name: str) -> Holder | None:
-        """Read the current leader of an election. See `lock_manager.LockClient.leader`."""
+        """Read the current leader of an election.
+
+        Args:
+            name: The name that the candidates passed to `campaign`.
+
+        Returns:
+            The leader, with the value that it passed to `campaign`, or None if there is no leader.
+
+        Raises:
+            Unavailable: No node responded in time.
+        """
         return run_inline(self._get_session().protocol.leader(name))
 
     def observe(self, name: str) -> Generator[Holder | None, None, None]:
-        """Follow the leader of an election. See `lock_manager.LockClient.observe`."""
+        """Follow the leader of an election, also across failures of the cluster's nodes.
+
+        A leader that came and went between two steps is skipped, but the latest state is always
+        reported.
+
+        Args:
+            name: The name that the candidates passed to `campaign`.
+
+        Returns:
+            An iterator that ends only when `close` is called. It yields the result of `leader` now,
+            and again after each change. It raises `Unavailable` if no node responds in time.
+        """
         return iterate_inline(self._get_session().protocol.observe(name))
 
     def close(self, within_s: float | None = None) -> None:

@@ -1,18 +1,7 @@
 """Limits on the queues and topics that a token may use.
 
 A token with `names` has its permission only for the queues and topics whose names match one of its
-patterns. `*` matches any text, and no other character is special. A pattern does not include a
-queue's dead-letter queue unless it matches that name too. These rules apply to such a token:
-
-* A request that names another queue or topic gets 403, whether it arrives over HTTP, on a stream,
-  or through SQS or SNS.
-* An ack, a nack or an extension for a message of another queue gets 404, as if the ID had never
-  been issued.
-* A listing of queues, topics or subscriptions contains only the matching names.
-* To subscribe a queue to a topic, or to set a dead-letter queue, both names must match.
-* A publish reaches all subscribers of the topic, whatever their names.
-* `/events` leaves out the `lecture` events, which name queues.
-* `/metrics`, joining, leaving, backup and restore get 403.
+patterns. queue-py/docs/reference.md states the result for each kind of request.
 
 The HTTP server has already checked a token's permission when a handler runs. This module adds the
 check of the token's name patterns, which needs the name from the request.

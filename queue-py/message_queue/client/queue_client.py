@@ -82,25 +82,6 @@ class QueueClient(AsyncOnly):
     A call is sent immediately if nothing else is in flight. Otherwise, it can wait up to 20 ms for
     the earlier responses.
 
-    Args:
-        urls: Addresses of one or more nodes, as a sequence or a comma-separated string. Each is
-            `host:port`, `http://host:port` or `https://host:port`. The default is
-            `$MESSAGE_QUEUE_URL`, or `127.0.0.1:8000`. A single URL can also be a load balancer
-            that passes WebSockets.
-        timeout: How long a request is retried before it fails, in seconds or as a `timedelta`.
-            The default is 30 seconds. A blocked event loop extends it by up to two minutes. A
-            produce or publish that is sent close to its deadline can wait up to two seconds for
-            the response, which also delays the calls behind it.
-        timeout_s: The earlier name of `timeout`.
-        tls: A TLS context, or the path of a PEM file with the certificate authority to trust. The
-            default is `$MESSAGE_QUEUE_CA`, or the system's certificates.
-        token: A bearer token, or a function that returns the current one. Producing needs the
-            right `send`, and consuming `receive`. The default is `$MESSAGE_QUEUE_TOKEN`.
-
-    Raises:
-        TypeError: An argument has the wrong type.
-        ValueError: An argument is invalid, or the CA file cannot be read.
-
     Example:
         async with QueueClient("127.0.0.1:8000,127.0.0.1:8001") as q:
             message_id = await q.produce("jobs", {"n": 1}, headers={"trace": "abc"})
@@ -115,6 +96,27 @@ class QueueClient(AsyncOnly):
         tls: Tls | None = None,
         token: Token | None = None,
     ) -> None:
+        """Create a client. It connects when it is first used.
+
+        Args:
+            urls: Addresses of one or more nodes, as a sequence or a comma-separated string. Each is
+                `host:port`, `http://host:port` or `https://host:port`. The default is
+                `$MESSAGE_QUEUE_URL`, or `127.0.0.1:8000`. A single URL can also be a load balancer
+                that passes WebSockets.
+            timeout: How long a request is retried before it fails, in seconds or as a `timedelta`.
+                The default is 30 seconds. A stall of the program extends it by up to two minutes. A
+                produce or publish that is sent close to its deadline can wait up to two seconds for
+                the response, which also delays the calls behind it.
+            timeout_s: The earlier name of `timeout`.
+            tls: A TLS context, or the path of a PEM file with the certificate authority to trust.
+                The default is `$MESSAGE_QUEUE_CA`, or the system's certificates.
+            token: A bearer token, or a function that returns the current one. Producing needs the
+                right `send`, and consuming `receive`. The default is `$MESSAGE_QUEUE_TOKEN`.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: An argument is invalid, or the CA file cannot be read.
+        """
         self._settings = read_settings("message_queue", urls, token, tls)
         self._timeout_s = read_timeout(timeout, timeout_s)
         self._session: Session | None = None
@@ -225,7 +227,7 @@ class QueueClient(AsyncOnly):
         while the queue accepts nothing, and shrinks again near the timeout. Different clients are
         not served in a strict order.
 
-        Canceling the call stops its retries, but the message may still be stored.
+        If the call is canceled or interrupted, its retries stop, but the message may be stored.
 
         Inside an OpenTelemetry span, the headers `traceparent` and `tracestate` are added, unless
         `headers` has its own `traceparent`. Baggage is not sent.
@@ -369,10 +371,11 @@ class QueueClient(AsyncOnly):
     ) -> AsyncGenerator[Message, None]:
         """Iterate over a queue's messages as they arrive, until the client is closed.
 
-        Settle each message with `async with message`, `ack` or `nack`. To process several
-        concurrently, hand them to tasks. Leaving the loop returns the prefetched messages to the
-        queue. While the cluster is unavailable, the iterator waits. Messages that a failover loses
-        on their way to the client are delivered again immediately, and do not count as an attempt.
+        Settle each message by using it as a context manager, or with `ack` or `nack`. Several
+        messages can be processed concurrently. Leaving the loop returns the prefetched messages to
+        the queue. While the cluster is unavailable, the iterator waits. Messages that a failover
+        loses on their way to the client are delivered again immediately, and do not count as an
+        attempt.
 
         Purging or deleting the queue raises no error here. The client can still yield its
         prefetched messages until it next extends their leases, which it does after a third of the

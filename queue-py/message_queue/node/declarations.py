@@ -1,23 +1,7 @@
 """The queues and topics that `--queues_file` declares, and their creation at startup.
 
-    {
-      "queues": {"orders": {"visibility_ms": 60000}, "audit.fifo": {"sqs": {"DelaySeconds": 5}}},
-      "topics": {"events": {"subscriptions": {"orders": {"filter": {"kind": "order"}}}}}
-    }
-
-The file has these keys:
-
-* `queues.NAME`: Any of the settings of `PUT /queues/{queue}`.
-* `queues.NAME.sqs`: Attributes as for SQS's `CreateQueue`. A new queue with this key starts with
-  SQS's defaults.
-* `topics.NAME.sns`: Attributes as for SNS's `CreateTopic`, such as
-  `{"ContentBasedDeduplication": true}`.
-* `topics.NAME.subscriptions.QUEUE`: An object with an optional `filter`. With `"envelope": true`,
-  messages from the SNS API arrive in SNS's JSON envelope.
-
-Applying the file creates what is missing, including the queues that it names only as subscribers or
-dead-letter queues. It sets the values that the file names. It never removes anything, so every node
-can apply it at every start.
+Applying the file never removes anything, so every node can apply it at every start.
+queue-py/docs/reference.md lists the file's keys.
 """
 
 from __future__ import annotations

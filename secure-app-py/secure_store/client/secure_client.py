@@ -52,29 +52,6 @@ class SecureClient(CredentialMethods, AsyncOnly):
     or the caller is canceled may still take effect.
 
     Every request may raise `Unauthenticated`, `Forbidden`, `Unavailable` or `Untrusted`.
-
-    Args:
-        urls: The nodes' addresses, as a list or a comma-separated string. `https://` is optional.
-            The default is `SECURE_STORE_URL`, or `127.0.0.1:8000`.
-        token: The bearer token, or a function that returns the current one. The default is
-            `SECURE_STORE_TOKEN`.
-        tls: How to verify the nodes: a `Trust`, the path of a CA file, or an `ssl.SSLContext`. The
-            default is `SECURE_STORE_CERT` or `SECURE_STORE_CA`, or the system's authorities.
-        timeout: How long to retry a request, in seconds or as a `timedelta`. The default is 15 s.
-            Time during which the event loop is blocked does not count. With 0, each node is tried
-            once.
-        trust: The earlier name of `tls`.
-        persist_s: The earlier name of `timeout`.
-        read_from: Which node serves reads. With `"prefer_primary"`, the replica serves keys while
-            the primary is unavailable, unless it may lack data that this client has already seen.
-            Such a read can only miss other clients' writes that were acknowledged as `degraded`.
-            With `"primary"`, reads fail without the primary. They are linearizable, unless the pair
-            has no witness and a replaced primary has not reached the new one yet. With `"any"`, the
-            replica may always serve them.
-
-    Raises:
-        TypeError: An argument has the wrong type.
-        ValueError: An argument or an environment variable is invalid.
     """
 
     def __init__(
@@ -88,6 +65,32 @@ class SecureClient(CredentialMethods, AsyncOnly):
         persist_s: float = DEFAULT_TIMEOUT_S,
         read_from: ReadFrom = "prefer_primary",
     ) -> None:
+        """Create a client. It connects when it is first used.
+
+        Args:
+            urls: The nodes' addresses, as a list or a comma-separated string. `https://` is
+                optional. The default is `SECURE_STORE_URL`, or `127.0.0.1:8000`.
+            token: The bearer token, or a function that returns the current one. The default is
+                `SECURE_STORE_TOKEN`.
+            tls: How to verify the nodes: a `Trust`, the path of a CA file, or an `ssl.SSLContext`.
+                The default is `SECURE_STORE_CERT` or `SECURE_STORE_CA`, or the system's
+                authorities.
+            timeout: How long to retry a request, in seconds or as a `timedelta`. The default is
+                15 s. Time during which the program is stalled does not count. With 0, each node is
+                tried once.
+            trust: The earlier name of `tls`.
+            persist_s: The earlier name of `timeout`.
+            read_from: Which node serves reads. With `"prefer_primary"`, the replica serves keys
+                while the primary is unavailable, unless it may lack data that this client has
+                already seen. Such a read can only miss other clients' writes that were acknowledged
+                as `degraded`. With `"primary"`, reads fail without the primary. They are
+                linearizable, unless the pair has no witness and a replaced primary has not reached
+                the new one yet. With `"any"`, the replica may always serve them.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: An argument or an environment variable is invalid.
+        """
         if read_from not in get_args(ReadFrom):
             raise ValueError(f"read_from must be one of {get_args(ReadFrom)}, got {read_from!r}")
         if tls is not None and trust is not None:

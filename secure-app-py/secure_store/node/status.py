@@ -1,23 +1,6 @@
 """The node's readiness, replication status and gauges.
 
-The runbook explains the common messages of a store node. These rarer ones appear in `/readyz` or in
-the log, and do not state their own remedy:
-
-* `this node is new and has not joined a cluster`: The node is empty and has no `--primary`. If it
-  is a replica, restart it with that flag. If it is meant to run alone, give clients only its URL
-  and omit `--peer_cert`.
-* `waits for a primary that has it as its --replica`: The node that has the data, for example after
-  a restore, needs `--replica`. The empty node needs `--primary`.
-* `waiting for the witness`: A new pair starts only when its witness responds.
-* `the witness belongs to the cluster ...`: The witness has served another pair. If that pair is
-  gone, empty the witness's directory.
-* `Replica belongs to another cluster`: A node has the wrong data directory, so restart it with its
-  own. If only the replica still has the data, promote it with `--force` and replace the other node.
-* `the audit key of ... differs from the pinned key`: The peer was reinstalled. Move
-  `audit/anchors-<peer>.jsonl` elsewhere, and keep it as evidence.
-* `the background task ... failed`: An unexpected error, which is worth reporting with its
-  traceback. If the task handles replication, or reloads the tokens and policies, the node exits
-  with code 1, and you must start it again. Any other task restarts by itself within a minute.
+deploy/runbook.md gives the remedy for each message that does not state its own.
 """
 
 from __future__ import annotations

@@ -1,56 +1,7 @@
 """The fields of `auth/<mount>/config`, for Vault's JWT method and its Kubernetes method.
 
-`sys/auth/<mount>` enables and disables a mount of the type `jwt` or `kubernetes`. A write to
-`auth/<mount>/config` replaces the whole configuration, and fails unless the keys can be loaded. It
-rejects a misspelled or unsupported field, unless the value is empty, 0 or false. Mounts and their
-JWT roles are replicated and backed up.
-
-## A `jwt` mount
-
-Set exactly one of the first three fields.
-
-* `jwt_validation_pubkeys`: Up to 16 public keys or certificates in PEM format.
-* `jwks_url`: The URL of the issuer's key set. `jwks_ca_pem` is the CA to trust instead of the
-  system's.
-* `oidc_discovery_url`: The issuer's URL, with the CA in `oidc_discovery_ca_pem`. If the issuer's
-  keys are on another host, as Google's are, use `jwks_url`.
-* `bound_issuer`: The required `iss`. The default is the discovered issuer. Without discovery, the
-  default accepts any `iss`.
-* `jwt_supported_algs`: Some of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, ES512 and
-  EdDSA. The default is a key's `alg`, or else all that suit its type. RSA keys need 2,048 to 8,192
-  bits. A key is ignored if its `alg` is none of these, such as `Ed25519`, or if it has `key_ops`
-  without `verify`.
-* `default_role`: The JWT role for a login that names none.
-
-## A `kubernetes` mount
-
-* `kubernetes_host`, `kubernetes_ca_cert`: The API server, whose keys are at `/openid/v1/jwks`, and
-  its CA.
-* `token_reviewer_jwt`: A token of any service account, which is used only to fetch those keys. If
-  it expires, the store no longer follows key rotations.
-* `pem_keys`: Fixed keys to use instead.
-* `issuer`: The required `iss`, unless `disable_iss_validation` is true. Set it if clusters share a
-  key.
-
-## How keys are fetched
-
-The primary fetches each issuer's keys once a minute, so a key that the issuer removes stops working
-after about that long. A JWT with an unknown key causes another fetch, at most once in 5 s for each
-mount. A key that was just published can therefore be rejected for that long. The audit action
-`issuer_keys` records each change.
-
-A fetch uses HTTPS, or HTTP on loopback. It follows no redirect, and is limited to 5 s, 256 KiB and
-100 keys. A key set without a usable key counts as a failure.
-
-While fetches fail, the last known keys keep working without a time limit, also after a restart or a
-failover. The primary retries every 10 s, warns in `/readyz`, and logs the mount and the reason. A
-login with a known key never waits for the issuer.
-
-## Permissions
-
-Enabling, tuning or disabling a mount needs `admin` on `admin`. Reading or writing its configuration
-needs `admin` on `auth/<mount>/config`. A write also needs every permission that the mount's JWT
-roles grant. Lists show only the mounts that the caller may manage.
+A write replaces the whole configuration, and fails unless the keys can be loaded.
+secure-app-py/docs/vault-reference.md describes each field.
 """
 
 from __future__ import annotations

@@ -3,58 +3,8 @@
 Each role needs an audience and one further binding. An issuer such as GitHub signs a JWT with any
 audience for any of its users, so an audience alone would let them all in.
 
-A write replaces only the fields that it names, each as a whole. It rejects a misspelled or
-unsupported field, unless the value is empty, 0 or false. The role's name is stored in lowercase.
-
-## A role of a `jwt` mount
-
-* `bound_audiences`: Required. `aud` must name one of them. The role in GitHub's guide to Vault
-  lacks this field, so add it if you start from that guide.
-* `bound_subject`: The exact `sub`. This or `bound_claims` is required.
-* `bound_claims`: An object that maps each required claim to a value or a list of values, up to 500
-  values in all. Types must match, so `"22"` is not `22`. A name that starts with `/` is a JSON
-  pointer.
-* `bound_claims_type`: With `glob`, a `*` in those values matches any text, including `/` and `:`.
-  Always bind the owner, because `repo:*` admits all of GitHub.
-* `user_claim`: Required. The claim after which the token is named. With `user_claim_json_pointer`,
-  it is a JSON pointer.
-* `claim_mappings`: Up to 16 claims to copy into the token's metadata, each cut to 256 characters.
-* `clock_skew_leeway`: The tolerance for `exp`, `nbf` and `iat`. 0 selects the default of 60 s, and
-  -1 means none.
-
-## A role of a `kubernetes` mount
-
-* `audience`: Required. `aud` must name it. For the External Secrets Operator, put it in
-  `serviceAccountRef.audiences`.
-* `bound_service_account_namespaces`, `bound_service_account_names`: Both are required. They may
-  contain `*`, but cannot both be `*`.
-
-## The token of a login
-
-Both kinds of role have `token_policies`, `token_ttl`, `token_max_ttl`, `token_explicit_max_ttl`,
-`token_period`, `token_num_uses` and `token_type`. The default of `token_ttl` and `token_max_ttl` is
-32 days, regardless of when the JWT expires. A token with a `token_period` can be renewed forever,
-unless `token_explicit_max_ttl` is set. A JWT role has the same limit on tokens as an AppRole.
-
-While the primary is down, a client that has logged in can read from the replica until its token
-expires.
-
-## Rejected logins
-
-A JWT needs `exp`, and may have up to 16 KiB. If its header has a `typ`, that must be `JWT`, `JOSE`
-or `at+jwt`. The response and the audit entry name the check that failed, and quote the JWT's value
-of a rejected claim. The audit entry names the `subject=` of each well-formed JWT with a valid
-signature, and never contains the JWT.
-
-## Permissions
-
-Reading, writing or deleting a JWT role needs `admin` on `auth/<mount>/role/<name>`. A write also
-needs every permission that the role grants. Lists show only the roles that the caller may manage.
-
-A login never has more permissions than the last writer of the mount's configuration or the last
-writer of the role. Writing a role returns a warning if the configuration's writer lacks any of its
-permissions. As with AppRoles, the current roles of the writers' static tokens also limit the
-logins.
+A write replaces only the fields that it names, each as a whole.
+secure-app-py/docs/vault-reference.md describes each field.
 """
 
 from __future__ import annotations

@@ -3,26 +3,12 @@
 A KV version 2 path has the form `<mount>/<endpoint>/<secret path>`, such as `shop/prod/data/db`.
 The mount `secret` is the whole store. Every other mount is the key prefix of the same name, and
 may have several segments. Mounts work without being enabled: the first segment that names an
-endpoint ends the mount. Vault treats `team/data/prod` in the same way if `team/` is a mount, and
-otherwise responds with 403.
-
-Enabling a mount has these effects:
-
-* Its path may contain a segment that names an endpoint.
-* It appears in `sys/mounts` for each token that may use some key in it. Its description is the only
-  setting that is stored. For other tokens, except those with `admin` on `admin`, `sys/mounts/PATH`
-  responds as if the mount were not enabled. That response does reveal the path of a mount that
-  contains the name of an endpoint.
-* A `vault agent` template can name a secret as `shop/prod/data/db`. Otherwise the agent takes
-  `shop` for the mount, and the template must use `shop/prod/db`.
-* The `vault` command prints the usual paths. For a mount that is not enabled, it treats the
-  secret's whole path as the mount, and prints `shop/db/data` instead of `shop/data/db`.
-
-As in Vault, mounts cannot be nested, so `-mount=secret/prod` means `-mount=secret`. Unlike in
-Vault, only an empty mount can be disabled.
+endpoint ends the mount.
 
 The table of enabled mounts decides which key every client's request reaches, so it is stored under
 an internal key that only administrators can change.
+
+secure-app-py/docs/vault-reference.md lists the effects of enabling a mount.
 """
 
 from __future__ import annotations

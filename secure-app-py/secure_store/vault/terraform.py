@@ -6,20 +6,9 @@ exist, so two runs cannot both hold it. A write of the state checks the lock in 
 transaction. Only the primary serves these routes, because a plan based on a stale state would undo
 the newest changes.
 
-The lock never expires. After `terraform force-unlock`, the run that held the lock can no longer
-write the state (409). A state over 32 MiB is rejected with 413, and a document that is not a state
-with 400. Other requests continue during the transfer of a large state.
-
 Terraform lets users choose the method and the address of each request, so the method alone does not
-identify the operation. GitLab's users, for example, lock with `POST <state>/lock` and unlock with
-`DELETE <state>/lock`. The handlers therefore also examine the address and the body:
-
-* `LOCK`, `POST` or `PUT` to `<state>` or `<state>/lock` takes the lock. `UNLOCK` or `DELETE` to the
-  same address releases it, and so does `POST` to `<state>/unlock`.
-* The same methods take a lock at any other address under `/terraform/`, and `UNLOCK` or `DELETE` to
-  that address releases it. Such a lock excludes only the runs that use the same lock address.
-
-A `POST` or `PUT` to the lock address always means "lock", so it cannot be the unlock request.
+identify the operation. The handlers therefore also examine the address and the body.
+secure-app-py/docs/vault-reference.md lists the accepted combinations.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@ drops the credentials when the host changes.
 
 The witness starts every epoch, so the relay needs no health checks. When the primary changes, the
 relay closes its connections to the old one, which may never respond again.
-
-During a failover, the relay holds new connections for up to 8 s. It is unavailable while the
-witness is down or cannot reach the primary. Both nodes remain usable at their own addresses.
 """
 
 from __future__ import annotations

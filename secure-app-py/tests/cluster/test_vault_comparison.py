@@ -2,7 +2,7 @@
 
 The test is skipped unless `vault` or `bao` is installed. Set `VAULT_SEEDS` to run more seeds.
 `normalize` removes only the differences that are listed in docs/coming-from-vault.md or in the
-docstrings of `secure_store.vault`.
+reference, docs/vault-reference.md.
 """
 
 from __future__ import annotations

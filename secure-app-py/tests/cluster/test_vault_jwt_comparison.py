@@ -2,7 +2,7 @@
 
 Each case configures a new mount, writes a role and logs in. The tables group the cases by their
 outcomes in Vault and in the store. Every difference that they or `normalize` allow is listed in
-docs/coming-from-vault.md or in the docstring of `secure_store.vault`. The Kubernetes cases use a
+docs/coming-from-vault.md or in docs/vault-reference.md. The Kubernetes cases use a
 real API server, because Vault needs its TokenReview.
 """
 

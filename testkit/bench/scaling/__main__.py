@@ -1,8 +1,8 @@
 """Show how the cost of the queue and the cache depends on the number of nodes.
 
 `counts` counts traffic and syncs in the simulation. `cpu` measures real processes, on Linux.
-Values have 256 bytes, and there are 64 callers for each node. The package's docstring describes the
-method of `counts`, and docs/sizing.md interprets the results.
+Values have 256 bytes, and there are 64 callers for each node. docs/benchmark-reference.md describes
+the method of `counts`, and docs/sizing.md interprets the results.
 
 In the `cpu` table, the figures in parentheses exclude the idle cost. "New clients" shows the first
 three writes of each caller, and the other columns use open connections. The row with several

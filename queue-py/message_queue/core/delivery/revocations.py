@@ -7,9 +7,6 @@ Only the receiver can determine whether a delivery arrived, and releasing one th
 message two consumers. Each consumer lease therefore carries a *ticket*, which identifies the
 delivery and is shared with the followers. A client that reconnects, or a node that abandons a
 forwarded consume, uses the ticket to revoke the deliveries that it has not received.
-
-Under a steady load, the list grows until a partition remembers 20,000 closed consumers, which takes
-about 3 MB.
 """
 
 from __future__ import annotations
