@@ -77,6 +77,12 @@ def on_page_content(html: str, page: Page, **_: object) -> str:
     return f'{html}\n<script src="{get_relative_url(javascript.DIAGRAMS, page.url)}"></script>'
 
 
+def on_post_page(output: str, page: Page, **_: object) -> None:
+    """Reject a page that would load a script from the network."""
+    if match := re.search(r'<script [^>]*src="(https?:[^"]*)', output):
+        raise PluginError(f"{page.url} loads {match[1]}: add that script to javascript.py")
+
+
 def _find_pages(directory: Path) -> Iterator[str]:
     for path in sorted(directory.iterdir()):
         if path.is_dir() and path.name not in SKIPPED_DIRECTORIES and not path.name.startswith("."):

@@ -49,7 +49,12 @@ def test_link_targets_exist(page: str) -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=pytest.mark.xfail(page == "docs/speed.md", reason="links to docstrings", strict=True))
+        pytest.param(
+            page,
+            marks=pytest.mark.xfail(
+                page == "docs/speed.md", reason="links to docstrings", strict=True
+            ),
+        )
         for page in all_pages()
         if not DEVELOPER_PAGE.fullmatch(page)
     ],

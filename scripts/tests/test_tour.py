@@ -27,13 +27,17 @@ def test_translation_has_the_same_commands() -> None:
 
 def test_tour_uses_only_stories_and_lessons() -> None:
     """Other scenarios are written as tests, and have no captions for students."""
-    programs = {line.split()[2] for line in shell_lines("docs/tour.md") if line.startswith(".venv/")}
+    programs = {
+        line.split()[2] for line in shell_lines("docs/tour.md") if line.startswith(".venv/")
+    }
     assert programs == {"testkit.story", "testkit.lessons"}
 
 
 def documented_commands() -> list[str]:
     """Return the distinct commands. The exercises are slow, so another module runs them."""
-    commands = [line for page in ("docs/tour.md", "docs/classroom.md") for line in shell_lines(page)]
+    commands = [
+        line for page in ("docs/tour.md", "docs/classroom.md") for line in shell_lines(page)
+    ]
     commands += shell_lines("testkit/README.md", "Run a simulation")
     commands.remove("make playground")  # It runs until it is stopped, and has its own test.
     return [command for command in dict.fromkeys(commands) if "exercise" not in command]
