@@ -98,7 +98,7 @@ def test_help_describes_every_public_member(name: str) -> None:
     assert undocumented == []
 
 
-def test_help_lists_the_queue_clients_earlier_internals_apart() -> None:
+def test_help_lists_internal_methods_last() -> None:
     own, _, inherited = pydoc.plain(pydoc.render_doc("message_queue.QueueClient")).partition(
         "inherited from"
     )
