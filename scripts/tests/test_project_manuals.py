@@ -81,7 +81,7 @@ def test_service_readme_names_its_directory_and_requirements(service):
     """test_service_manuals.py runs the README's other commands, but skips these two."""
     main_file = Path(MAIN_FILES[service])
     lines = shell_lines(f"{main_file.parts[0]}/README.md")
-    install, _for_tests = (line for line in lines if line.startswith("pip "))
+    (install,) = (line for line in lines if line.startswith("pip "))
     assert lines[0] == f"cd {main_file.parent.as_posix()}"
     assert (ROOT / main_file.parent / install.removeprefix("pip install -r ")).is_file()
 
