@@ -26,7 +26,7 @@ NEWEST_PYTHON=3.15
 DEBIAN_PYTHON=/usr/bin/python3
 # Programs without which some tests are skipped, each with its Debian packages.
 OPTIONAL_TOOLS=(nft:nftables promtool:prometheus ip:iproute2 redis-server:redis-server nginx:nginx
-  haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime node:nodejs
+  haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime
   "chromium-headless-shell:chromium-headless-shell fonts-dejavu-core")
 MICROMAMBA_REMEDY="install micromamba (https://mamba.readthedocs.io), so that CI can use conda-forge"
 UNAVAILABLE=3 # The exit code of an installer that lacks a prerequisite.
@@ -121,7 +121,7 @@ can_create_venv() {
 
 install_tools() {
   local tool entry packages missing=()
-  for tool in shellcheck curl openssl make; do
+  for tool in shellcheck curl openssl make npm; do
     command -v "$tool" >/dev/null || missing+=("$tool")
   done
   UV_PYTHON_DOWNLOADS=never find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)
