@@ -46,19 +46,7 @@ def test_link_targets_exist(page: str) -> None:
             assert anchor in heading_anchors(target), f"{link}: no such heading"
 
 
-@pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(
-            page,
-            marks=pytest.mark.xfail(
-                page == "docs/speed.md", reason="links to docstrings", strict=True
-            ),
-        )
-        for page in all_pages()
-        if not DEVELOPER_PAGE.fullmatch(page)
-    ],
-)
+@pytest.mark.parametrize("page", [p for p in all_pages() if not DEVELOPER_PAGE.fullmatch(p)])
 def test_user_manual_links_only_to_python_files_that_it_names(page: str) -> None:
     """A recipe or a test may be linked by its file name. Rules for users belong on a page."""
     for text, path in PYTHON_LINK.findall(read_prose(ROOT / page)):

@@ -109,7 +109,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--runs",
         type=positive_integer,
-        help="number of runs on new clusters, of which the median and the range are printed "
+        help="number of runs on new clusters, of which the medians are printed "
         f"(default: 1, or {PUBLISHED_RUNS} with --update)",
     )
     parser.add_argument(

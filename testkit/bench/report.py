@@ -68,15 +68,6 @@ def format_number(value: float) -> str:
     return f"{value:.1f}" if value >= 1 else f"{value:#.2g}"
 
 
-def format_spread(values: Sequence[float]) -> str:
-    """Format the median, and the range if there are several values."""
-    return format_number(statistics.median(values)) + _format_range(values, format_number)
-
-
-def _format_range(values: Sequence[float], show: Callable[[float], str]) -> str:
-    return f" ({show(min(values))}–{show(max(values))})" if len(values) > 1 else ""
-
-
 def _format_ratio(rates: Sequence[float], baseline_rates: Sequence[float]) -> str:
     """Format the ratio of the medians, and the range of the runs' ratios.
 
@@ -86,9 +77,9 @@ def _format_ratio(rates: Sequence[float], baseline_rates: Sequence[float]) -> st
     def divide(rate: float, baseline_rate: float) -> float:
         return rate / baseline_rate if baseline_rate else math.inf
 
-    show = "{:.2f}".format
     ratio = divide(statistics.median(rates), statistics.median(baseline_rates))
-    return show(ratio) + _format_range(list(map(divide, rates, baseline_rates)), show)
+    ratios = list(map(divide, rates, baseline_rates))
+    return f"{ratio:.2f}" + (f" ({min(ratios):.2f}–{max(ratios):.2f})" if len(ratios) > 1 else "")
 
 
 def format_comparison(*runs: Sequence[Sample]) -> list[str]:
@@ -101,7 +92,7 @@ def format_comparison(*runs: Sequence[Sample]) -> list[str]:
 
     rates = [[sample.rate for sample in side] for side in sides]
     return [
-        " / ".join(map(format_spread, rates)),
+        " / ".join(format_number(statistics.median(side)) for side in rates),
         _format_ratio(*rates) if len(sides) > 1 else NO_VALUE,
         join(lambda sample: percentile(sample.latencies_s, 99) * 1e3),
         join(lambda sample: sample.client_cpu_s / len(sample.latencies_s) * 1e6),

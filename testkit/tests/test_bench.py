@@ -122,7 +122,7 @@ def test_several_runs_give_medians_and_ranges():
         for rates in ((100, 50), (900, 100), (200, 200))
     ]
     rates, ratios, *_ = report.format_comparison(*runs)
-    assert (rates, ratios) == ("200 (100–900) / 100 (50–200)", "2.00 (1.00–9.00)")
+    assert (rates, ratios) == ("200 / 100", "2.00 (1.00–9.00)")
 
 
 def test_ratio_agrees_with_the_rates_of_its_row():
@@ -131,7 +131,7 @@ def test_ratio_agrees_with_the_rates_of_its_row():
         for rates in ((360, 400), (480, 500), (490, 350))
     ]
     rates, ratios, *_ = report.format_comparison(*runs)
-    assert (rates, ratios) == ("480 (360–490) / 400 (350–500)", "1.20 (0.90–1.40)")
+    assert (rates, ratios) == ("480 / 400", "1.20 (0.90–1.40)")
 
 
 def test_percentile():
