@@ -175,11 +175,11 @@ groups:
         # A failover can reset the gauge, so the second part adds up the values of all owners. It does
         # not apply if the gauge has fallen, because a job has then ended.
         expr: >-
-          max by (job, queue) (max_over_time(queue_job_age_seconds[90s])) > 300
-          or (sum by (job, queue) (last_over_time(queue_job_age_seconds[10m])) > 300
-          and on (job, queue) queue_job_age_seconds > 0
+          max by (job, queue) (max_over_time(queue_overdue_job_seconds[90s])) > 300
+          or (sum by (job, queue) (last_over_time(queue_overdue_job_seconds[10m])) > 300
+          and on (job, queue) queue_overdue_job_seconds > 0
           and on (job, queue) queue_oldest_age_seconds > 300
-          unless on (job, queue) resets(queue_job_age_seconds[5m]) > 0)
+          unless on (job, queue) resets(queue_overdue_job_seconds[5m]) > 0)
         for: 0s
         labels: {severity: warning}
         annotations:

@@ -487,15 +487,15 @@ tests:
   - name: a job hangs, with and without a failover, beside jobs of four minutes
     interval: 15s
     input_series:
-      - {series: 'queue_job_age_seconds{job="message-queue", instance="a", queue="hung"}', values: 0+15x28 0x20}
+      - {series: 'queue_overdue_job_seconds{job="message-queue", instance="a", queue="hung"}', values: 0+15x28 0x20}
       - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="hung"}', values: 0+15x28 0x20}
-      - {series: 'queue_job_age_seconds{job="message-queue", instance="a", queue="moved"}', values: 0+15x13 stale}
+      - {series: 'queue_overdue_job_seconds{job="message-queue", instance="a", queue="moved"}', values: 0+15x13 stale}
       - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="moved"}', values: 0+15x13 stale}
-      - {series: 'queue_job_age_seconds{job="message-queue", instance="b", queue="moved"}', values: _x14 5+15x14 0x20}
+      - {series: 'queue_overdue_job_seconds{job="message-queue", instance="b", queue="moved"}', values: _x14 5+15x14 0x20}
       - {series: 'queue_oldest_age_seconds{job="message-queue", instance="b", queue="moved"}', values: _x14 210+15x14 0x20}
-      - {series: 'queue_job_age_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
+      - {series: 'queue_overdue_job_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
       - {series: 'queue_oldest_age_seconds{job="message-queue", instance="a", queue="slow"}', values: 0+15x13 stale}
-      - {series: 'queue_job_age_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 5 20 0+15x15 0+15x15}
+      - {series: 'queue_overdue_job_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 5 20 0+15x15 0+15x15}
       - {series: 'queue_oldest_age_seconds{job="message-queue", instance="b", queue="slow"}', values: _x14 210+15x33}
     promql_expr_test:
       - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})

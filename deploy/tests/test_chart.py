@@ -235,6 +235,7 @@ def test_service_type_applies_only_to_the_service_for_clients():
     changed = [name for name, item in render(kind="Service").items() if item != services[name]]
     assert changed == ["ds-lock"]
     assert services["ds-lock"]["spec"]["type"] == "LoadBalancer"
+    assert "type" not in services["ds-queue"]["spec"]
     assert services["ds-lock"]["metadata"]["annotations"] == {"a": "b"}
 
 

@@ -118,7 +118,7 @@ _PER_QUEUE = {
     "consumers": ("consumers", 1),
     "oldest_age_seconds": ("due_age_ms", 1000),
     "stalled_seconds": ("stalled_ms", 1000),
-    "job_age_seconds": ("job_age_ms", 1000),
+    "overdue_job_seconds": ("overdue_job_ms", 1000),
 }
 """For each metric, the key in a queue's statistics and the divisor that converts its unit."""
 _GAUGES = frozenset(
@@ -134,7 +134,7 @@ _GAUGES = frozenset(
         "consumers",
         "oldest_age_seconds",
         "stalled_seconds",
-        "job_age_seconds",
+        "overdue_job_seconds",
         "pending",
     }
 )
@@ -149,8 +149,8 @@ _DESCRIPTIONS = {
     "does not count",
     "stalled_seconds": "how long the queue has had ready messages but no ack. A failover resets "
     "it. Delayed messages and dead letters without a consumer do not count",
-    "job_age_seconds": "how long the queue's oldest running job has run. Time in a prefetch buffer "
-    "does not count. A failover can reset it",
+    "overdue_job_seconds": "how long the queue's oldest job has run if it is overdue, and "
+    "otherwise 0. Time in a prefetch buffer does not count. A failover can reset it",
     "copies_dropped": "messages of a topic that never reached a subscribed queue. After a purge or "
     "an unsubscribe, this includes pending messages that the filter would have skipped",
 }

@@ -46,7 +46,10 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .clientService.type | default "ClusterIP" }}
+  {{- /* The default is left out, so that an upgrade keeps a type that was set with kubectl. */}}
+  {{- if ne (.clientService.type | default "ClusterIP") "ClusterIP" }}
+  type: {{ .clientService.type }}
+  {{- end }}
   selector:
     {{- $labels | nindent 4 }}
   ports:

@@ -25,7 +25,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from message_queue.api.access import Access, Scope
 from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
-from message_queue.core.delivery.diagnosis import GROWING_BACKLOG
+from message_queue.core.delivery.diagnosis import STUCK_WORK
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
@@ -99,7 +99,8 @@ class Overview(Struct, forbid_unknown_fields=True):
             answer in time"}
         cpu_ms: The most CPU time that any one node spent on the request. Example: 0.4
         stalled: Up to three of the queues that have stalled longest. Those whose `cause` reports
-            stuck work come first, even if their `stalled_ms` is 0. `search` does not apply.
+            an overdue job or expiring leases come first, even if their `stalled_ms` is 0.
+            `search` does not apply.
     """
 
     queues: list[QueueSummary]
@@ -117,7 +118,7 @@ class Overview(Struct, forbid_unknown_fields=True):
 
 def _stall_rank(queue: QueueSummary) -> tuple[bool, int]:
     """Return whether a queue's cause reports stuck work, and for how long the queue has stalled."""
-    return bool(queue.cause and not queue.cause.startswith(GROWING_BACKLOG)), queue.stalled_ms or 0
+    return bool(STUCK_WORK.search(queue.cause or "")), queue.stalled_ms or 0
 
 
 def depth(queue: QueueSummary) -> int:

@@ -357,6 +357,6 @@ def redrive(
     )
     if row["status"] == "incomplete":
         raise click.ClickException(
-            "The redrive ended early, because it had to skip too many other messages in "
-            f"{terminal.escape(row['queue'])}. Redrive or remove those first, or use --id."
+            "Some dead letters may remain, because the redrive had to skip too many other messages "
+            f"in {terminal.escape(row['queue'])}. Redrive or remove those first, or use --id."
         )

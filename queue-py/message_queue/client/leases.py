@@ -55,8 +55,8 @@ MAX_POLL_INTERVAL_S = 1.0
 SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be released at shutdown."""
-ACK_SHUTDOWN_TIMEOUT_S = 10.0
-"""The same for overlapped acks. It outlasts a failover, because a lost ack repeats a job."""
+ACK_SHUTDOWN_TIMEOUT_S = 8.0
+"""The same for overlapped acks. It outlasts a failover, but not Docker's grace period of 10 s."""
 _EXIT_POLL_INTERVAL_S = 0.005
 
 
@@ -212,6 +212,8 @@ class LeaseKeeper:
             self._settle_all()
             if self._tasks:
                 await asyncio.wait(self._tasks, timeout=self._shutdown_timeout_s)
+            if self._tasks and self._shutdown_timeout_s == ACK_SHUTDOWN_TIMEOUT_S:
+                log.warning("cannot confirm all acks before the exit, so jobs may run again")
         finally:
             for task in self._tasks:
                 task.cancel()

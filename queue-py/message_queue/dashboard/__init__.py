@@ -1,7 +1,8 @@
 """The queue's dashboard, which every node serves at `/`.
 
-* The banner names up to three queues whose ready messages have had no ack for 30 seconds. Each
-  backlog shows its evident cause.
+* The banner names up to three queues that have an overdue job, whose leases keep expiring, or that
+  have had no ack for 30 seconds because their consumers are missing or fail. Each backlog shows its
+  evident cause.
 * The ring is below the queues. Each sector is a partition, drawn in the color of its leader. The
   partition's other replicas are drawn further inside.
 * Open a queue, for example at `/#orders`, to read its messages and dead letters, send a message,

@@ -5,7 +5,9 @@ import { formatDuration, html, pluralize } from "./kit.js";
 
 const STALLED_MS = 30_000;
 const MAX_STALLED = 3; // As in api/overview.py.
-const GROWING_BACKLOG = "There are more arrivals than acks"; // As in core/delivery/diagnosis.py.
+// These two are as in core/delivery/diagnosis.py.
+const GROWING_BACKLOG = "There are more arrivals than acks";
+const STUCK_WORK = / has held |^Leases expire/;
 
 /** `ring` is the response of GET /ring, `nodes` that of GET /nodes, and `isReady` the result of GET /readyz. */
 export function assessHealth(ring, nodes, isReady) {
@@ -40,9 +42,9 @@ export function assessHealth(ring, nodes, isReady) {
   return isReady ? { level: "healthy", reason: "All queues are served, and every node is reachable." } : undefined;
 }
 
-/** Return whether a queue's row reports stuck work. A queue without a consumer first gets time to find one. */
+/** Return whether a queue needs attention. A missing consumer or a failed attempt first gets time to resolve itself. */
 function isStuck({ cause, stalled_ms }) {
-  return cause && !cause.startsWith(GROWING_BACKLOG) && (!cause.startsWith("No consumer") || stalled_ms >= STALLED_MS);
+  return cause && (STUCK_WORK.test(cause) || (stalled_ms >= STALLED_MS && !cause.startsWith(GROWING_BACKLOG)));
 }
 
 /** Describe the queues whose work is stuck. `stalled` is that field of GET /overview. */

@@ -125,6 +125,28 @@ def test_ending_waits_for_the_acks(tmp_path, ending, fault):
     simulate(1, tmp_path, scenario, initial_nodes=3)
 
 
+def test_cancellation_does_not_wait_for_the_end_of_an_outage(tmp_path):
+    async def scenario(world):
+        async def consume(client):
+            async for message in client.consume("jobs", overlap_acks=True):
+                async with message:
+                    if message.body == 0:
+                        pause_nodes(world, 15)
+
+        async def work():
+            async with world.client() as client:
+                started_s = world.loop.time()
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(consume(client), 3)
+                assert world.loop.time() - started_s == pytest.approx(3)
+
+        await world.produce("jobs", 5)
+        await world.program().run(work())
+        assert await world.counts("jobs") == (0, 0, 0)
+
+    simulate(1, tmp_path, scenario, initial_nodes=3)
+
+
 def test_rejected_ack_is_logged_and_sets_lost(tmp_path, caplog):
     async def scenario(world):
         async def work():

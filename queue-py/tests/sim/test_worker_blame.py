@@ -112,6 +112,15 @@ def test_long_jobs_are_not_blamed_once_their_length_is_known(
     simulate(1, tmp_path, scenario)
 
 
+def test_job_of_ten_minutes_is_not_overdue_within_its_visibility(tmp_path):
+    async def scenario(world):
+        await world.request("PUT", "/queues/jobs", {"visibility_ms": 3_600_000})
+        Traffic(600, 3, 3600).start(world, {})
+        await assert_no_accusation(world, 700)
+
+    simulate(1, tmp_path, scenario)
+
+
 def test_http_worker_is_not_blamed_for_the_rest_of_its_batch(tmp_path):
     async def scenario(world):
         start_http_consumer(world, "jobs", 2.5, limit=10)

@@ -6,7 +6,7 @@ a stream can end at another node.
 
 A consumer is blamed only for a job that is overdue, and time in its prefetch buffer is not part of
 a job. A job is overdue after the queue's `visibility_ms`, or after twice the longest job that this
-leader has seen if that is longer. The limit is at least 15 seconds and at most five minutes.
+leader has seen if that is longer. The limit is at least 15 seconds.
 
 A cause never names a group. A group's ID is application data, and a token that may not peek at
 messages can read the cause.
@@ -14,6 +14,7 @@ messages can read the cause.
 
 from __future__ import annotations
 
+import re
 from itertools import islice
 from operator import attrgetter
 
@@ -31,10 +32,10 @@ BRIEF_MS = 1000
 """A gap between a consumer's requests, or a retry of a message, that is too short to report."""
 GRACE_MS = 15_000
 """How long messages may wait without a cause, as they do for bursts, slow jobs and short polls."""
-MAX_JOB_MS = 300_000
-"""The time after which every job is overdue. `MessageQueueJobStuck` has the same limit."""
 GROWING_BACKLOG = "There are more arrivals than acks"
-"""The start of the only cause that does not mean that work is stuck."""
+"""The start of the only cause that busy, healthy workers can have."""
+STUCK_WORK = re.compile(" has held |^Leases expire")
+"""Matches the causes that need an operator, even if the queue's other work advances."""
 
 
 def holder_of(item: Leased) -> str | None:
@@ -57,7 +58,7 @@ class Diagnosis:
             one. This is a lower bound, because busy HTTP clients with one name count only once.
         due_age_ms: How long the oldest message has been due, or 0 if none is.
         stalled_ms: How long the queue has had due messages but no ack, or 0 if none is ready.
-        job_age_ms: How long the oldest running job has run, or 0. A failover can reset it.
+        overdue_job_ms: How long the oldest job has run if it is overdue, and otherwise 0.
     """
 
     def __init__(self, table: QueueTable, queue: QueueState, since_ms: int, now_ms: int) -> None:
@@ -66,14 +67,14 @@ class Diagnosis:
         activity.update(now_ms)
         self._quiet_ms = now_ms - max(activity.acked_ms, activity.nacked_ms, since_ms)
         """How long this leader has seen no consumer settle a message."""
-        expected_ms = max(GRACE_MS, queue.settings.visibility_ms, 2 * activity.longest_job_ms)
-        self._overdue_ms = min(expected_ms, MAX_JOB_MS)
+        self._overdue_ms = max(GRACE_MS, queue.settings.visibility_ms, 2 * activity.longest_job_ms)
         deliveries = list(islice(table.deliveries(queue), MAX_INSPECTED))
         self._leases = [item for item in deliveries if item.state is LEASED]
         self._leases.sort(key=attrgetter("leased_ms"), reverse=True)
         oldest_leases = {consumer_key(lease.ticket): lease for lease in self._leases}
         self._oldest_job = max(oldest_leases.values(), key=self._job_age_ms, default=None)
-        self.job_age_ms = self._job_age_ms(self._oldest_job) if self._oldest_job else 0
+        job_age_ms = self._job_age_ms(self._oldest_job) if self._oldest_job else 0
+        self.overdue_job_ms = job_age_ms if job_age_ms > self._overdue_ms else 0
         identities = {*oldest_leases, *(consumer_key(w.ticket) for w in queue.waiters.values())}
         is_served = queue.counts[LEASED] > 0 or self._quiet_ms < min(BRIEF_MS, now_ms - since_ms)
         self.consumers = max(len(identities), len(queue.waiters), int(is_served))
@@ -88,7 +89,7 @@ class Diagnosis:
         if has_ready and not self.consumers:
             is_evident = not queue.activity.acked or self.stalled_ms >= GRACE_MS
             return "No consumer is receiving from this queue." if is_evident else None
-        if job is None or self.job_age_ms <= self._overdue_ms:
+        if job is None or not self.overdue_job_ms:
             return (None if has_ready else self._describe_blocked_group()) or self._describe_rates()
         holder = self._describe_lease(job, "a message")
         if has_ready and self._quiet_ms > self._overdue_ms:

@@ -69,7 +69,7 @@ class Inspector:
                 self._spawn(self._classify())
             self._unclassified[name] = queue
         awaits_redrive = queue.has_dead_letters and not diagnosis.consumers
-        metrics = {"job_age_ms": diagnosis.job_age_ms, "expired": queue.activity.expired}
+        metrics = {"overdue_job_ms": diagnosis.overdue_job_ms, "expired": queue.activity.expired}
         return self.counts(name) | {
             "consumers": diagnosis.consumers,
             "due_age_ms": diagnosis.due_age_ms,

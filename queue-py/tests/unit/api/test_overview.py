@@ -103,6 +103,8 @@ async def test_stuck_work_outranks_a_growing_backlog() -> None:
         "growing": (f"{GROWING_BACKLOG}: 9 against 1 in 40 s.", 9000),
         "slow": (None, 8000),
         "slower": (None, 8500),
+        "delayed": ("A group is blocked: its first message is delayed, and is due in 59 min.", 0),
+        "retried": ("There are more failures than acks: 1 against 0 in 2 s.", 0),
         "blocked": ("A group is blocked: a consumer has held one of its messages for 40 s.", 0),
     }
     stats = {
