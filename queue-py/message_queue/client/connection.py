@@ -277,7 +277,7 @@ class StreamConnection:
     ) -> asyncio.Future[Reply | None]:
         """Make a first attempt at an ack, and write it before returning if possible.
 
-        `more` tells the node that the next job starts without waiting for the response. The future
+        `more` indicates that the next job starts without waiting for the response. The future
         receives the response, which may be an error, or None after a short timeout. In either
         case, the caller continues with `request`.
         """
