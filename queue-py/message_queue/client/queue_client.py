@@ -425,9 +425,9 @@ class QueueClient(AsyncOnly):
                 yield Message(delivery)
         finally:
             subscription.close()
+            task = asyncio.current_task() if subscription.acks and session.is_usable else None
             # A cancellation must not wait for the end of an outage. `close` still waits.
-            task = asyncio.current_task()
-            if subscription.acks and session.is_usable and not (task and task.cancelling()):
+            if task is not None and not task.cancelling():
                 await asyncio.wait(subscription.acks)
 
     # --- Topics -----------------------------------------------------------------------------------

@@ -6,6 +6,9 @@ next job, without letting its event loop run. It finishes four more jobs after t
 
 * `crash`: with `os._exit`.
 * `exit`: normally, but without leaving the loop or closing the client.
+
+Before a crash, the last job before the pause waits for its ack. The prefetch buffer is then full
+and no ack is unconfirmed, so the final jobs need no node.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ async def work(urls, queue, pause_at, ending):
     for number in range(pause_at + FINAL_JOBS):
         async with await anext(messages) as message:
             run_job(message, number, pause_at)
+            if number == pause_at - 1 and ending == "crash":
+                await message.ack()
     end(ending)
 
 
@@ -48,6 +53,8 @@ def work_blocking(urls, queue, pause_at, ending):
     for number in range(pause_at + FINAL_JOBS):
         with next(messages) as message:
             run_job(message, number, pause_at)
+            if number == pause_at - 1 and ending == "crash":
+                message.ack()
         assert message.settled
     end(ending)
 

@@ -202,9 +202,11 @@ class QueueTable:
 
     def get_or_create_queue(self, name: str) -> QueueState:
         """Return a queue that is about to be used. A new queue has the default settings."""
-        queue = self._idle.pop(name, None) or self.by_name.get(name)
+        queue = self.by_name.get(name)
         if queue is None:
             queue = self.by_name[name] = QueueState(name)
+        elif name in self._idle:
+            del self._idle[name]
         return queue
 
     def drop_if_idle(self, queue: QueueState) -> None:
