@@ -14,6 +14,7 @@ MOVED_MODULES = {
     "storage.tasks": ["vendor.nodekit.system.tasks"],
     "storage.integrity.file_watch": ["storage.integrity.scan"],
     "core.near.loan": ["core.near.lender"],
+    "node.driver": ["node.executor"],
     "node.lifecycle.gate": ["node.member"],
     "node.lifecycle.legacy_starts": ["node.lifecycle.start_records"],
     "node.peer_dispatch": ["node.node"],

@@ -7,7 +7,6 @@ Read the modules in this order:
     client_calls.py      Starts reads and writes.
     executor.py          Executes the core's effects, with the safety checks of production.
     commit_queue.py      Holds steps until the log is durable.
-    driver.py            The executor's interface to the background work.
     lifecycle/           Decides whether the data directory may be used.
     conflicts.py         Blocks calls while keys may have two homes.
     failover.py          Stores views and copies keys.

@@ -21,7 +21,7 @@ from collections import defaultdict
 from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
-from mesi_cache.node.driver import Driver
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.wire import DeleteRequest, DeleteResponse
@@ -39,11 +39,11 @@ class BulkDeleter:
     """Both sides of the bulk deletion on one member."""
 
     def __init__(
-        self, machine: Machine, memory: MainMemory, driver: Driver, queries: Queries
+        self, machine: Machine, memory: MainMemory, executor: StepExecutor, queries: Queries
     ) -> None:
         self._machine = machine
         self._memory = memory
-        self._driver = driver
+        self._executor = executor
         self._queries = queries
         queries.serve(DeleteRequest, self._respond)
 
@@ -75,12 +75,12 @@ class BulkDeleter:
         """Delete the uncached keys as their home, and wait until that is durable."""
         machine, memory, epoch = self._machine, self._memory, self._machine.epoch
         records = await memory.loader.read_current(request.keys)
-        step = self._driver.step()
+        step = self._executor.step()
         is_in_time = 0 <= step.now_ms - request.listed_ms < REQUEST_TTL_MS
         if records is None or not is_in_time or machine.epoch != epoch:
             return 0, request.keys
         result = machine.delete_uncached(step, dict(zip(request.keys, records, strict=True)))
-        self._driver.execute(step)
+        self._executor.execute(step)
         # This also waits for earlier deletes, whose keys were skipped because they have no value.
         position, replication = memory.log.appended, machine.replication
         last_batch = replication.shipper.last_index

@@ -42,7 +42,7 @@ _Call = tuple[str, Operation | None, IdempotencyKey | None, WriteId | None]
 
 
 class ClientCalls:
-    """The key operations of `api.service.Service`.
+    """The node's operations on keys.
 
     Args:
         machine: The core.
@@ -101,7 +101,10 @@ class ClientCalls:
         listener: Listener,
         write_id: WriteId | None = None,
     ) -> None:
-        """Start a read or write, and report its response to `listener`.
+        """Start a read (if `operation` is None) or a write without an idempotency key.
+
+        `listener` gets the response within 5 s, possibly before this method returns. The operation
+        continues even if the listener is no longer waiting.
 
         A lone call starts immediately. Concurrent calls wait until the next iteration of the event
         loop, so that they share one step, one log write and one message to each backup.
@@ -141,7 +144,7 @@ class ClientCalls:
                 listener.set_result(Unavailable(True, reason))
 
     async def read(self, key: str) -> Found | Missing | Unavailable:
-        """Read `key`, from its home if necessary."""
+        """Read `key` from this cache or from its home, within 5 s."""
         started_ms = now_ms()
         response = await self._submit(key, None, None)
         _observe(self._metrics.miss_ms, started_ms, (response,))
@@ -154,7 +157,11 @@ class ClientCalls:
         idempotency_key: str | None = None,
         write_id: WriteId | None = None,
     ) -> WriteResult | Unavailable:
-        """Apply `operation` to `key`, at most once for each `idempotency_key`."""
+        """Apply `operation` exactly once, and return within 5 s.
+
+        The write continues if the caller is canceled. A retry with the same `idempotency_key` on
+        any node returns the original result. `write_id` is used only without that key.
+        """
         started_ms = now_ms()
         if idempotency_key is None:
             response = await self._submit(key, operation, write_id)
@@ -205,7 +212,7 @@ class ClientCalls:
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]], write_ids: Sequence[WriteId] = ()
     ) -> list[WriteResult | Unavailable]:
-        """Apply several writes, with one round trip to each home."""
+        """Apply several writes, with one round trip to each home, in order for each key."""
         started_ms = now_ms()
         labeled = zip(changes, write_ids or repeat(None), strict=False)
         responses = await self._submit_many(
@@ -224,7 +231,12 @@ class ClientCalls:
     async def cancel_writes(
         self, keys: Sequence[str], write_ids: Sequence[WriteId]
     ) -> list[WriteResult | Unavailable] | None:
-        """Cancel the write of each key unless it was applied. Return None without backups."""
+        """Cancel the write of each key, unless it has been applied.
+
+        Returns:
+            The outcome of each write, with the status "absent" if the write will never be applied.
+            The result is None if the cluster keeps no backups.
+        """
         replication = self.machine.replication
         if not replication.view.number:
             starting = Unavailable(True, "Looking for the other members")

@@ -20,7 +20,7 @@ from mesi_cache.core.replication.disk_health import (
     DiskPolicy,
 )
 from mesi_cache.core.replication.messages import DiskStatus, Withdrawal
-from mesi_cache.node.driver import Driver
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.directory.disk_probe import DiskProbe
 from mesi_cache.storage.main_memory import MainMemory
@@ -87,13 +87,13 @@ class DiskMonitor:
     """The task that measures the disk, reports it to the peers, and withdraws the member."""
 
     def __init__(
-        self, machine: Machine, memory: MainMemory, driver: Driver, failover: Failover
+        self, machine: Machine, memory: MainMemory, executor: StepExecutor, failover: Failover
     ) -> None:
         self._machine = machine
         self._memory = memory
-        self._driver = driver
+        self._executor = executor
         self._failover = failover
-        self._timer = SyncTimer(memory.probe, driver.tasks)
+        self._timer = SyncTimer(memory.probe, executor.tasks)
         self._policy = DiskPolicy()
         self._status = DiskStatus()
         self._awaited_work: object = None  # What waited for the disk at the previous poll.
@@ -127,7 +127,7 @@ class DiskMonitor:
         if has_backups and (self._memory.damage or self._policy.fault):
             withdrawal = Withdrawal.DAMAGE if self._memory.damage else Withdrawal.DISK
         if (self._status, withdrawal) != (replication.disk, replication.withdrawal):
-            self._driver.run(replication.report_disk, self._status, withdrawal)
+            self._executor.run(replication.report_disk, self._status, withdrawal)
         self._failover.install_unsaved_view()
         if self._policy.fault is DiskFault.FULL:
             self._failover.discard_keys_if_replaced()

@@ -23,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Concatenate, ParamSpec
+from typing import TYPE_CHECKING, Concatenate, ParamSpec
 
 from msgspec.structs import replace
 
@@ -43,8 +43,6 @@ from mesi_cache.node.commit_queue import (
     take_early_messages,
     take_failures,
 )
-from mesi_cache.node.failover import Failover
-from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory
@@ -60,6 +58,10 @@ from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.peers.cluster_clock import PEER_TIMEOUT_S
 from mesi_cache.vendor.nodekit.system.tasks import halting, set_result_if_pending
 
+if TYPE_CHECKING:
+    from mesi_cache.node.failover import Failover
+    from mesi_cache.node.membership import MembershipChanges
+
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
 
@@ -69,7 +71,7 @@ STOPPING = "This node is stopping"
 
 
 class StepExecutor(StorageListener):
-    """The executor of the core's steps. It implements `driver.Driver`.
+    """The executor of the core's steps.
 
     Attributes:
         tasks: The node's background tasks. If one of them raises, the node halts.

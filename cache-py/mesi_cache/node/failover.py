@@ -35,7 +35,7 @@ from mesi_cache.core.replication.messages import CopyPage, CopyRequest
 from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
-from mesi_cache.node.driver import Driver
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.exports import Exports
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.peers import Peers
@@ -53,12 +53,14 @@ MAX_RESTART_WAIT_S = 5.0
 class Failover:
     """The background work of storing views and copying keys."""
 
-    def __init__(self, machine: Machine, memory: MainMemory, driver: Driver, peers: Peers) -> None:
+    def __init__(
+        self, machine: Machine, memory: MainMemory, executor: StepExecutor, peers: Peers
+    ) -> None:
         self._machine = machine
         self._memory = memory
-        self._driver = driver
+        self._executor = executor
         self._peers = peers
-        self._exports = Exports(peers, driver.tasks)
+        self._exports = Exports(peers, executor.tasks)
         self._discarded_view: View | None = None  # See `discard_keys_if_replaced`.
         # Since when the other members have been storing the keys of a failed one, or None.
         self.degraded_since_ms: float | None = None
@@ -67,13 +69,13 @@ class Failover:
         """Start background tasks for the replication effects of `step`."""
         replication = self._machine.replication
         if step.save_view is not None:
-            self._driver.tasks.spawn(self._save_view(replication, step.save_view))
+            self._executor.tasks.spawn(self._save_view(replication, step.save_view))
         if step.prune:
-            self._driver.tasks.spawn(self._prune(replication, step.prune))
+            self._executor.tasks.spawn(self._prune(replication, step.prune))
         for learner, request in step.copy_out:
             self._exports.start(learner, request, partial(self._copy_out, replication))
         for home, page in step.copy_in:
-            self._driver.tasks.spawn(self._copy_in(replication, home, page))
+            self._executor.tasks.spawn(self._copy_in(replication, home, page))
 
     async def _save_view(self, replication: Replication, state: ViewState) -> None:
         """Store `state`, and report that to the core. Retry for as long as the disk is full."""
@@ -96,19 +98,19 @@ class Failover:
             return
 
     def _install(self, replication: Replication, state: ViewState, new_epoch: int | None) -> None:
-        previous_view, step = replication.view, self._driver.step()
+        previous_view, step = replication.view, self._executor.step()
         if new_epoch is not None:
-            self._driver.begin_epoch(new_epoch)
+            self._executor.begin_epoch(new_epoch)
         self._machine.view_saved(step, state, new_epoch or self._machine.epoch)
         if len(replication.view.intact) == len(self._machine.membership.members.names):
             self.degraded_since_ms = None
         elif self.degraded_since_ms is None:
             self.degraded_since_ms = step.now_ms
-        self._driver.execute(step)
+        self._executor.execute(step)
         if replication.view is not previous_view:
             self._log_view(previous_view, replication.view)
         if replication.is_beyond_repair:
-            self._driver.refuse_damaged_data()
+            self._executor.refuse_damaged_data()
 
     def install_unsaved_view(self) -> None:
         """Switch to a view that excludes this withdrawn member, without waiting for the disk."""
@@ -120,11 +122,11 @@ class Failover:
             if (spare_epoch := self._memory.epoch_file.take_spare()) is None:
                 return
             epoch = spare_epoch
-            self._driver.begin_epoch(epoch)
-        step = self._driver.step()
+            self._executor.begin_epoch(epoch)
+        step = self._executor.step()
         machine.install_unsaved(step, view, epoch)
-        self._driver.stop_waiting_for_log()
-        self._driver.execute(step)
+        self._executor.stop_waiting_for_log()
+        self._executor.execute(step)
         self._log_view(previous_view, view)
 
     def discard_keys_if_replaced(self) -> None:
@@ -133,7 +135,7 @@ class Failover:
         view = replication.view
         if view.is_settled and me not in view.base and view is not self._discarded_view:
             self._discarded_view = view
-            self._driver.tasks.spawn(self._prune(replication, view.number))
+            self._executor.tasks.spawn(self._prune(replication, view.number))
 
     def _log_view(self, previous: View, view: View) -> None:
         describe = self._machine.format_ids
@@ -175,7 +177,7 @@ class Failover:
             # A member that has stopped on purpose usually returns, and the copy would be undone.
             restart_s = self._memory.log.used_bytes / RESTART_BYTES_PER_S
             await asyncio.sleep(min(restart_s, MAX_RESTART_WAIT_S))
-        self._driver.run(replication.pruned, view_number)
+        self._executor.run(replication.pruned, view_number)
 
     @property
     def _has_spare_space(self) -> bool:
@@ -190,21 +192,21 @@ class Failover:
         select = partial(replication.placement.select, replication.keys_for(learner))
         content = await self._memory.transfer.export_page(request.after, select)
         if replication.is_current(request.view_number):
-            step = self._driver.step()
+            step = self._executor.step()
             page = CopyPage(request.members_version, request.view_number, request.after, *content)
             step.send.append((learner, page))
-            self._driver.execute(step)
+            self._executor.execute(step)
 
     async def _copy_in(self, replication: Replication, home: str, page: CopyPage) -> None:
         await self._memory.transfer.import_page(
             page.rows, page.last_uses, lambda: replication.is_current(page.view_number)
         )
-        self._driver.run(replication.page_stored, home, page)
+        self._executor.run(replication.page_stored, home, page)
 
     async def hand_over(self) -> None:
         """Let the backups take over this member's keys before it stops, if that is possible."""
         replication = self._machine.replication
-        self._driver.run(replication.leave)
+        self._executor.run(replication.leave)
         deadline_ms = now_ms() + HANDOVER_TIMEOUT_S * 1000
         while replication.is_handing_over(now_ms(), self._peers.connected):
             if now_ms() >= deadline_ms:

@@ -45,7 +45,7 @@ from mesi_cache.core.messages import (
 from mesi_cache.core.step import Step
 from mesi_cache.node.backup_status import BackupStatus
 from mesi_cache.node.conflicts import Conflicts
-from mesi_cache.node.driver import Driver
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.exports import Exports
 from mesi_cache.node.queries import Queries
 from mesi_cache.node.row_verification import TIMEOUT_S as VERIFICATION_TIMEOUT_S
@@ -97,7 +97,7 @@ class MembershipChanges:
         config: Config,
         machine: Machine,
         memory: MainMemory,
-        driver: Driver,
+        executor: StepExecutor,
         conflicts: Conflicts,
         peers: Peers,
         queries: Queries,
@@ -106,7 +106,7 @@ class MembershipChanges:
         self._machine = machine
         self._me = machine.settings.me
         self._memory = memory
-        self._driver = driver
+        self._executor = executor
         self._conflicts = conflicts
         self._peers = peers
         self._queries = queries
@@ -116,7 +116,7 @@ class MembershipChanges:
         self._adopting: Members | None = None
         self._adoption: asyncio.Task[None] | None = None  # The latest task that stores a list.
         self._adoption_lock = asyncio.Lock()
-        self._tasks = driver.tasks
+        self._tasks = executor.tasks
         self._exports = Exports(peers, self._tasks)
         self._loads: set[asyncio.Task[None]] = set()  # For keys that may be at their old home.
         self._verification = RowVerification(memory, queries, self._tasks)
@@ -232,13 +232,13 @@ class MembershipChanges:
         if self._disk_loss_task is not None:
             await self._disk_loss_task
         self.is_discovering = False
-        step = self._driver.step()
+        step = self._executor.step()
         # A partitioned member may still hold copies that were granted before the disk was lost.
         wait_ms = self._config.lease_ms if self._disk_loss_task is not None else 0
         self._machine.directory.resume_grants(
             step, max(self._grants_from_ms, step.now_ms + wait_ms)
         )
-        self._driver.execute(step)
+        self._executor.execute(step)
 
     async def _recover_from_disk_loss(self, hello: PeerHello) -> None:
         log.warning(
@@ -291,13 +291,13 @@ class MembershipChanges:
             self._has_moved_keys = not members.previous
             if self._adopting is members:
                 self._adopting = None
-            step = self._driver.step()
+            step = self._executor.step()
             if needs_reset:
-                self._driver.begin_epoch(epoch)
+                self._executor.begin_epoch(epoch)
             machine.adopt(step, members, epoch)
             # Notify departed members too.
             self._connect_members(members, old_members.participants)
-            self._driver.execute(step)
+            self._executor.execute(step)
             self._log_change(old_members, members)
             if not members.previous:
                 self._tasks.spawn(self._clean_up(members))
@@ -374,7 +374,7 @@ class MembershipChanges:
                     else state
                 )
             )
-        self._driver.run(self._machine.membership.page_stored, source, page)
+        self._executor.run(self._machine.membership.page_stored, source, page)
 
     def route_loads(self, keys: Sequence[str]) -> list[str]:
         """Return the keys that local main memory can load.
@@ -398,9 +398,9 @@ class MembershipChanges:
 
     async def _load_moving_key(self, key: str) -> None:
         if await self._memory.transfer.has(key):
-            self._driver.load_locally([key])
+            self._executor.load_locally([key])
             return
-        self._driver.run(self._machine.membership.fetch, key)
+        self._executor.run(self._machine.membership.fetch, key)
 
     # --- Operator requests ---
 
@@ -552,7 +552,7 @@ class MembershipChanges:
                 "still being verified, repaired or cleaned up. Retry in a few seconds",
                 "addr": url,
             }
-        step = self._driver.step()
+        step = self._executor.step()
         if (
             self._adopting is not None
             or self._machine.replication.successor is not None
@@ -579,7 +579,7 @@ class MembershipChanges:
                     "addr": url,
                 }
         else:
-            self._driver.execute(step)
+            self._executor.execute(step)
         if result == "begun" and self._adoption is not None:
             await asyncio.wait((self._adoption,), timeout=switch_timeout_s)
         return _describe_result(result, kind, url, version)
@@ -594,7 +594,7 @@ class MembershipChanges:
 
     async def _amend_change(self, lost: Sequence[str], url: str) -> MembershipResult:
         """Continue the change in progress without the `lost` members."""
-        members, step = self._machine.membership.members, self._driver.step()
+        members, step = self._machine.membership.members, self._executor.step()
         if absent := [name for name in self._find_absent(members) if name not in lost]:
             return self._reject_for_absence(absent)
         others = {*members.participants} - {*lost, self._me}
@@ -604,7 +604,7 @@ class MembershipChanges:
         ):
             return _describe_result("busy", "leave", url, members.version)
         result = self._machine.membership.amend(step, *lost)
-        self._driver.execute(step)
+        self._executor.execute(step)
         if result == "begun" and self._adoption is not None:
             await asyncio.wait((self._adoption,))
         return _describe_result(result, "leave", url, (step.adopt or members).version)
@@ -623,7 +623,7 @@ class MembershipChanges:
         """Propose a last view that names `successor`. Return whether it was chosen in time."""
         replication = self._machine.replication
         replication.successor = successor
-        self._driver.run(replication.advance)
+        self._executor.run(replication.advance)
         try:
             while replication.is_running and now_ms() < deadline_ms:  # noqa: ASYNC110 - the core is polled
                 await asyncio.sleep(POLL_INTERVAL_S)

@@ -87,8 +87,8 @@ ISOLATION_SHARE = 0.6  # The part of a member lease after which an isolated node
 class NodeDriver(ClientCalls):
     """One member's runtime.
 
-    It implements `api.service.Service` for the HTTP handlers, and `PeerListener` for the peer
-    connections. The constructor connects the parts, and `start` sets them running.
+    The HTTP handlers know it as `api.service.Service`, and `Peers` calls its peer callbacks. The
+    constructor connects the parts, and `start` sets them running.
 
     Attributes:
         name: This member's name.
@@ -190,7 +190,7 @@ class NodeDriver(ClientCalls):
         self._failover = Failover(machine, memory, executor, peers)
         self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)
         self.guard = DirectoryGuard(resources, machine, memory, executor, peers, conflicts)
-        # The methods of `Service` that a component implements by itself.
+        # The handlers' methods that a component implements by itself.
         self.delete_uncached = BulkDeleter(machine, memory, executor, queries).delete_uncached
         self.lines = self._diagnostics.lines
         self.directory = self._diagnostics.directory
@@ -228,7 +228,11 @@ class NodeDriver(ClientCalls):
     # --- Listings and status ---
 
     async def list_keys(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
-        """Return a page of the cluster's keys that start with `prefix`."""
+        """Return a page of the cluster's keys that start with `prefix`. The first cursor is "".
+
+        Raises:
+            ListingUnsupportedError: The backing store cannot list its keys.
+        """
         if reason := self._rejection_reason(0):
             return Unavailable(True, reason)
         return await self._key_listing.page(prefix, cursor)
@@ -383,7 +387,10 @@ class NodeDriver(ClientCalls):
         self._events.publish("peer_down", url=self.peers.addresses.get(name, name))
 
     def on_unreachable(self, name: str, reason: str) -> None:
-        """Fail the calls that need an unreachable member, unless a backup can take over."""
+        """Fail the calls that need an unreachable member, unless a backup can take over.
+
+        The member counts as unreachable until `on_reachable` or `on_up` is called.
+        """
         connection_count = self.peers.connection_counts[name]
 
         def report() -> None:

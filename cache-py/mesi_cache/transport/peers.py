@@ -12,7 +12,7 @@ import ssl
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, StrEnum
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,6 +25,9 @@ from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 from mesi_cache.vendor.nodekit.peers.handshake import Cause, LinkFailure
+
+if TYPE_CHECKING:
+    from mesi_cache.node.node import NodeDriver
 
 LINK_SERVICE = "mesi-cache"
 LINK_PATH = "/peer/link"
@@ -66,44 +69,13 @@ class PeerHello(msgspec.Struct):
     store: str = ""  # The kind of `--store`.
 
 
-class PeerListener(Protocol):
-    """The callbacks through which `Peers` reports to the node."""
-
-    def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
-        """Handle messages from a peer."""
-
-    def on_up(self, hello: PeerHello) -> None:
-        """Handle a new outgoing connection."""
-
-    def on_down(self, name: str) -> None:
-        """Handle the loss of an outgoing connection."""
-
-    def on_unreachable(self, name: str, reason: str) -> None:
-        """Handle a failure to connect. It lasts until `on_reachable` or `on_up` is called."""
-
-    def on_reachable(self, name: str) -> None:
-        """Handle an incoming connection from a member that was unreachable."""
-
-    def on_moved(self, name: str, url: str) -> None:
-        """Handle a change of a member's address."""
-
-    def on_cluster_mismatch(self, url: str) -> None:
-        """Handle a node that was started with a different member list."""
-
-    def on_conflict(self, reason: str) -> None:
-        """Handle a peer's rejection of this node's identity."""
-
-    def latest_epoch(self, name: str) -> int:
-        """Return the latest known epoch of a member, or 0 if none is known."""
-
-
 class Peers:
     """All peer connections of one node, addressed by member name."""
 
     def __init__(
         self,
         me: PeerHello,
-        listener: PeerListener,
+        listener: NodeDriver,
         secret: ClusterSecret | None,
         client_ssl: ssl.SSLContext | None,
         *,

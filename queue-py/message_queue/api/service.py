@@ -1,110 +1,35 @@
-"""The interface between the API and the node, which keeps the API from importing the node.
+"""The type through which the API uses the node, and the operations that build on it.
 
 Each queue belongs to a partition. One node, the partition's *leader*, runs all its operations. The
 *ring* is the list of cluster members, from which the placement of partitions is computed.
 
-`poll` and `produce_leading` build on the interface, for both the native API and SQS.
+`poll` and `produce_leading` serve both the native API and SQS.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from message_queue.api.responses import definite_failure
-from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import (
     Consume,
-    DirectOperation,
     NewMessage,
     Operation,
     Produce,
-    QueuePatterns,
     Response,
 )
 from message_queue.core.operations import Delivered as Delivered
-from message_queue.vendor.nodekit.http.health import MonitoredNode
+
+if TYPE_CHECKING:
+    from message_queue.node.service import NodeService
+
+# The API is a layer below the node, so it may name the node's class only in annotations.
+Service: TypeAlias = "NodeService"
 
 NODE_STOPPING: Final = definite_failure("Node is stopping")
 _NODE_LEFT: Final = definite_failure("Node has left the cluster")
 _NO_MESSAGES: Final = Delivered(Response(204))
-
-
-class Service(MonitoredNode, Protocol):
-    """The operations that a node offers to request handlers."""
-
-    async def execute(self, operation: Operation, forward: bool = True) -> Response:
-        """Run an operation on its leader and return the response.
-
-        The status is 503 if there is no leader. It is 421 if another node is the leader and
-        `forward` is false.
-        """
-
-    def begin(
-        self, operation: DirectOperation, done: Callable[[Response], None], forward: bool = True
-    ) -> None:
-        """Start an operation like `execute`, but with a callback instead of a task.
-
-        Operations reach their partition in the order of these calls. `done` is called exactly once,
-        possibly before this method returns.
-        """
-
-    async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
-        """Run a consume like `execute`. If the call is canceled, no message stays leased."""
-
-    def consume_now(self, operation: Consume) -> Delivered | None:
-        """Lease messages without waiting. If this returns None, nothing changed: call `consume`."""
-
-    async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
-        """Change a queue's settings, unless the change would create a dead-letter cycle."""
-
-    async def redrive(
-        self,
-        queue: str,
-        limit: int | None,
-        forward: bool = True,
-        queues: QueuePatterns = None,
-        message_id: str | None = None,
-    ) -> Response:
-        """Move a queue's dead letters back to it.
-
-        If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
-        `limit` of None moves all of them. Only the queues that match `queues` receive messages.
-        With `message_id`, only that dead letter is moved.
-        """
-
-    def local_settings(self, queue: str) -> Settings | None:
-        """Return a queue's settings if it exists and this node leads it."""
-
-    async def describe_queue(self, queue: str) -> Response:
-        """Return a queue's statistics, including its number of dead letters."""
-
-    async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
-        """Return up to `limit` queues of all reachable leaders whose names sort after `after`."""
-
-    async def topics(self) -> dict[str, Any]:
-        """Return the topics of all reachable leaders, sorted by name."""
-
-    def is_cut_off(self) -> bool:
-        """Return whether this node has lost contact with a majority of the cluster."""
-
-    def owners(self) -> list[str | None]:
-        """Return the address of each partition's leader, indexed by partition."""
-
-    def local_queue_stats(self) -> Iterator[dict[str, Any]]:
-        """Yield the statistics of each queue that this node leads, without their explanation."""
-
-    def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Return the full statistics of the named queues, and of those likely to have stalled.
-
-        The result has only queues that this node leads.
-        """
-
-    async def change_ring(self, join: bool, addr: str) -> Response:
-        """Add the node at `addr` to the ring if `join` is true, or else remove it."""
-
-    def ring(self, queue: str | None) -> dict[str, object]:
-        """Describe the ring's nodes and all partitions, or only the partition of `queue`."""
 
 
 async def poll(service: Service, operation: Consume, forward: bool = True) -> Delivered:

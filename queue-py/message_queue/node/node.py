@@ -448,7 +448,7 @@ class QueueNode:
     def _on_page_read(self, read: ReadRequest, copies: tuple[Copy, ...], unreadable: Spans) -> None:
         self.apply(self.replicator.on_bodies_read(read, copies, unreadable, monotonic_ms()))
 
-    # --- Services for partition leaders (see `LeadingNode`) ---------------------------------------
+    # --- Services for partition leaders -----------------------------------------------------------
 
     def cluster_ms(self) -> int:
         """Return the current cluster time, the clock that the nodes share for leases and delays."""

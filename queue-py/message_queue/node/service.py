@@ -1,4 +1,4 @@
-"""The implementation of `api.service.Service`.
+"""The node's interface for the APIs, which know it as `api.service.Service`.
 
 Single operations go straight to the router. This module adds the requests that combine several
 operations, and the node's reports about itself.
@@ -76,7 +76,7 @@ class NodeService:
         self.local_queue_stats = node.local_queue_stats
 
     def consume_now(self, operation: Consume) -> Delivered | None:
-        """Lease messages without waiting, if this node leads the queue."""
+        """Lease messages without waiting. If this returns None, nothing changed: call `consume`."""
         leader = self._node.serving_leader(partition_of(operation.queue))
         return leader.consume_now(operation) if leader is not None else None
 
@@ -291,7 +291,10 @@ class NodeService:
         )
 
     def explain_queues(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Return the full statistics of the named queues, and of those likely to have stalled."""
+        """Return the full statistics of the named queues, and of those likely to have stalled.
+
+        The result has only queues that this node leads.
+        """
         return self._explain(names, self._queues_led())
 
     def _explain(

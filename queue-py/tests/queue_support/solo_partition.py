@@ -140,7 +140,7 @@ class SoloNode:
         self.uncommitted.clear()
         self.epoch += 64
 
-    # --- The LeadingNode interface ----------------------------------------------------------------
+    # --- The part of QueueNode that a leader uses -------------------------------------------------
 
     def leader(self, partition: int) -> int | None:
         return 0

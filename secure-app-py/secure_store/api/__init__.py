@@ -3,7 +3,7 @@
 Read the modules in this order:
 
 ```
-service.py         the interfaces that the handlers require of the node
+service.py         the node's type, and the responses that the node builds
 routes.py          the route table, and the handlers for status and health
 pipeline/          the steps around every handler
 schemas.py         request bodies and queries

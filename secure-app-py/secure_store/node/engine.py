@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from secure_store import explain
 from secure_store.core.keyspace import plan
@@ -29,7 +29,6 @@ from secure_store.core.replication import machine
 from secure_store.core.replication.effects import (
     AppendLog,
     DiskChanged,
-    DiskCondition,
     Effects,
     Event,
     Fetched,
@@ -62,11 +61,7 @@ from secure_store.core.replication.messages import (
 from secure_store.core.replication.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.replication.records import Position, Record
 from secure_store.core.replication.safety import SafetyMonitor
-from secure_store.metrics import Metrics
-from secure_store.node.audit_checkpoints import CheckpointExchange
-from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.pending import PendingRequests
-from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import DecidedRecord
 from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
@@ -76,10 +71,12 @@ from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
 from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.invariants import InvariantViolation
-from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
-from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
+from secure_store.vendor.nodekit.observability.explain import SlowMotion
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 from secure_store.vendor.nodekit.system.tasks import halting
+
+if TYPE_CHECKING:
+    from secure_store.node.node import StoreNode
 
 T = TypeVar("T")
 
@@ -108,43 +105,6 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class EngineOwner(Protocol):
-    """The part of the node that the engine uses."""
-
-    audit: AuditLog
-    outbox: AuditOutbox
-    checkpoints: CheckpointExchange
-    clock: ClusterClock
-    explainer: Explainer
-    metrics: Metrics
-    on_fatal: Callable[[str], None]
-    request_repair: Callable[[str], None]
-
-    def check_disk(self, now_ms: int) -> DiskCondition:
-        """Return the condition of the disk. This is called before each tick."""
-
-    def admit_snapshot(self, size_bytes: int) -> bool:
-        """Return whether the disk has space for a snapshot of this size."""
-
-    def report_read_error(self, error: Exception) -> bool:
-        """Record the damage that an error of a read shows. Return False if it shows none."""
-
-    def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
-        """Handle a decided record. Return the sequence number of its audit entry, or 0."""
-
-    def on_reset(self, seq: int) -> None:
-        """Handle the installation of a snapshot up to record `seq`."""
-
-    def on_state_change(self) -> None:
-        """Handle a change of the stored state, the link's phase or the verification of a copy."""
-
-    def on_tick(self, now_ms: int) -> None:
-        """Handle a timer tick, after the state machine has."""
-
-    def report_event(self, event: str, details: str) -> None:
-        """Report a replication event."""
-
-
 class Engine:
     """The driver of the state machine. Call `start` before any method other than `feed`.
 
@@ -165,7 +125,7 @@ class Engine:
     def __init__(
         self,
         state: PairState,
-        node: EngineOwner,
+        node: StoreNode,
         view: StoreView,
         open_reader: Callable[[], Database],
         *,

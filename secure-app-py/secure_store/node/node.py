@@ -1,6 +1,6 @@
 """The node, which assembles its parts and passes the engine's events on to them.
 
-The HTTP handlers use the parts directly, through the protocols in `api/service.py`.
+The HTTP handlers use the parts directly, and know this class as `api.service.Service`.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class RestoredState(NamedTuple):
 
 
 class StoreNode:
-    """One node of the store. It implements `api.service.Service` and `engine.EngineOwner`."""
+    """One node of the store."""
 
     def __init__(
         self,

@@ -245,6 +245,8 @@ class StoreView:
     def value(self, key: str, version: int) -> bytes | None:
         """Return the JSON text of a decided version, or None if it does not exist.
 
+        The version may be deleted or expired, so never send the result to a client.
+
         Raises:
             CorruptDataError: The value's row is corrupt, outdated or missing.
         """

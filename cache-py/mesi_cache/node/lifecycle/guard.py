@@ -39,7 +39,7 @@ from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import MemberList
 from mesi_cache.core.near.messages import MAX_LEASE_MS
 from mesi_cache.node.conflicts import Conflicts
-from mesi_cache.node.driver import Driver
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.lifecycle.proof import (
     Holders,
     Wait,
@@ -77,7 +77,7 @@ class DirectoryGuard(OpenDirectoryFacts):
         resources: MemberResources,
         machine: Machine,
         memory: MainMemory,
-        driver: Driver,
+        executor: StepExecutor,
         peers: Peers,
         conflicts: Conflicts,
     ) -> None:
@@ -85,10 +85,10 @@ class DirectoryGuard(OpenDirectoryFacts):
         self._lifecycle = resources.lifecycle
         self._machine = machine
         self._memory = memory
-        self._driver = driver
+        self._executor = executor
         self._peers = peers
         self._conflicts = conflicts
-        self._repair = Repair(machine, memory, driver)
+        self._repair = Repair(machine, memory, executor)
         self.start_records = StartRecords(memory.replication_file, peers, self._on_start_record)
         self._changed = asyncio.Event()
         self._started_ms = now_ms()
@@ -105,7 +105,7 @@ class DirectoryGuard(OpenDirectoryFacts):
             self._wait_for_unknown_leases()
         if not self._peers.addresses and self._lifecycle.reason is None:
             self._release()
-        self._driver.tasks.spawn(self._run())
+        self._executor.tasks.spawn(self._run())
 
     # --- Facts for the lifecycle ---
 
@@ -338,12 +338,12 @@ class DirectoryGuard(OpenDirectoryFacts):
     def _release(self) -> None:
         self.is_held = False
         self._block_calls()
-        step = self._driver.step()
+        step = self._executor.step()
         self._machine.resume(step, sorted(self._peers.connected))
         # A peer replies with its list if this member has ignored a newer one.
         members = MemberList(self._machine.membership.members)
         step.send += [(name, members) for name in sorted(self._peers.connected)]
-        self._driver.execute(step)
+        self._executor.execute(step)
         self.update_condition()
 
     # --- The task ---
@@ -414,4 +414,4 @@ class DirectoryGuard(OpenDirectoryFacts):
         self._machine.replication.waiting_members = impaired
         if held != self._machine.held_members:
             self._machine.held_members = held
-            self._driver.run(self._machine.sync_with_replication)
+            self._executor.run(self._machine.sync_with_replication)

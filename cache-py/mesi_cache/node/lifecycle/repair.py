@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.state import DataLoss, LossKind, ViewState
-from mesi_cache.node.driver import Driver
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.records.transfer import OUTDATED_DIRECTORY
 
@@ -21,17 +21,17 @@ log = logging.getLogger(__name__)
 class Repair:
     """The changes to the core and to main memory that `guard.py` decides on."""
 
-    def __init__(self, machine: Machine, memory: MainMemory, driver: Driver) -> None:
+    def __init__(self, machine: Machine, memory: MainMemory, executor: StepExecutor) -> None:
         self._machine = machine
         self._memory = memory
-        self._driver = driver
+        self._executor = executor
 
     async def restart(self, state: ViewState) -> None:
         """Store `state`, and continue from it in a new epoch, which invalidates all copies."""
         await self._memory.replication_file.update(lambda stored: replace(stored, views=state))
         epoch = await self._memory.epoch_file.advance()
-        self._driver.begin_epoch(epoch)
-        self._driver.run(self._machine.restart, epoch, state)
+        self._executor.begin_epoch(epoch)
+        self._executor.run(self._machine.restart, epoch, state)
 
     async def replace_damaged_database(self) -> None:
         """Continue with an empty database and with the same votes."""

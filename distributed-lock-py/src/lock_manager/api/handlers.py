@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -51,7 +51,7 @@ from lock_manager.api.schemas import (
     parse_query,
     release_command,
 )
-from lock_manager.api.service import LockService, Submission
+from lock_manager.api.service import LockService
 from lock_manager.core.locks.commands import (
     Command,
     ForceRelease,
@@ -69,6 +69,9 @@ from lock_manager.vendor.nodekit.http.chunking import join_chunks
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
+
+if TYPE_CHECKING:
+    from lock_manager.node.pending import PendingRequest
 
 # The frequent requests reuse their decoders. The others use `_parse_body`.
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
@@ -89,7 +92,7 @@ class CommandResponder:
 
     def __init__(
         self,
-        service: LockService[Any],
+        service: LockService,
         router: LeaderRouter,
         request: Request,
         waiter_limit: WaiterLimit | None,
@@ -98,7 +101,7 @@ class CommandResponder:
         self._service = service
         self._request = request
         self._waiter_limit = waiter_limit  # Set only if this request may wait for a lock.
-        self._pending: Submission | None = None
+        self._pending: PendingRequest | None = None
 
     def submit(self, command: Command) -> None:
         """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
@@ -146,7 +149,7 @@ class Handlers:
 
     def __init__(
         self,
-        service: LockService[Any],
+        service: LockService,
         router: LeaderRouter,
         waiter_limit: WaiterLimit,
         peer_proxy: PeerProxy | None,

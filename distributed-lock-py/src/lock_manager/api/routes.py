@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from lock_manager.api.backup import (
     Backup,
     RestoreBody,
@@ -133,7 +131,7 @@ def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
 
 
 def routes(
-    service: LockService[Any],
+    service: LockService,
     max_waiting: int,
     peer_proxy: PeerProxy | None = None,
     forwarder: Forwarder | None = None,

@@ -35,7 +35,7 @@ LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is en
 
 
 class NodeService:
-    """The implementation of `LockService`, which admits requests and holds the pending ones.
+    """The handlers' interface to the node, which admits requests and holds the pending ones.
 
     The node takes the requests from here in its next flush, and completes them as it applies
     entries.
@@ -82,7 +82,15 @@ class NodeService:
         return self._config.await_restore and not self._state.machine.table.last_token
 
     def submit(self, command: Command, listener: Listener) -> PendingRequest:
-        """Start committing a command. See `LockService.submit`."""
+        """Start committing and applying a command.
+
+        `listener` later receives the reply or an error, but never during this call. For an acquire
+        that has to wait, the reply arrives when the wait ends.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+            ApiError: The node cannot accept the command now.
+        """
         if self.is_stopping or not self._core.is_leader:
             raise self.admin.not_leader_error()
         if self._disk.rejects_new_locks and isinstance(command, Acquire | Restore):
@@ -113,7 +121,14 @@ class NodeService:
         self._flushes.wake()
 
     def confirm_read(self, *, allow_empty: bool = False) -> asyncio.Future[None]:
-        """Return a future that completes once a linearizable read can be served."""
+        """Return a future that completes once the state reflects all acknowledged writes.
+
+        The future may fail with `NotLeaderError` or `ApiError`.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+            ApiError: A restore is incomplete, or is still awaited and `allow_empty` is false.
+        """
         if not self._core.is_leader:
             raise self.admin.not_leader_error()
         if self._state.machine.partial_backup_id:
@@ -124,7 +139,11 @@ class NodeService:
         return self.reads.add(self._loop)
 
     async def wait_for_holders(self, lock_name: str, version: str) -> views.HoldersView:
-        """Wait until a lock's holders differ from `version`. See `LockService`."""
+        """Return the holders of a lock as soon as their version differs from `version`.
+
+        Raises:
+            NotLeaderError: This node is not the leader, or stepped down during the wait.
+        """
         view = views.holders_view(self._state.machine, lock_name, self._state.cluster_ms())
         if view.version != version:
             return view
@@ -138,7 +157,12 @@ class NodeService:
             self.watches.discard(lock_name, future)
 
     async def capture_snapshot(self) -> bytes:
-        """Return a snapshot that includes all applied entries. See `LockService`."""
+        """Return a snapshot of the state machine that includes all applied entries.
+
+        Raises:
+            NotLeaderError: This node can no longer complete the snapshot.
+            ApiError: A backup is only partly restored.
+        """
         if self._state.machine.partial_backup_id:
             raise restore_in_progress_error()
         try:

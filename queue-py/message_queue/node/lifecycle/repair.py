@@ -18,7 +18,7 @@ import logging
 import os
 from collections.abc import Sequence
 from enum import Enum
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from message_queue.clock import monotonic_ms
 from message_queue.core.messages import ReplicaStatus
@@ -26,7 +26,6 @@ from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.proof import has_single_copies, required_partitions
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import CoreEvent
-from message_queue.metrics import Metrics
 from message_queue.node.lifecycle.directory import (
     Holdings,
     NodeDirectory,
@@ -35,13 +34,11 @@ from message_queue.node.lifecycle.directory import (
     read_holdings,
 )
 from message_queue.node.ring.bootstrap import corrected_flags
-from message_queue.node.ring.membership import ClusterMembership, MemberNode
 from message_queue.storage import ring_file
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.integrity import anchors
 from message_queue.storage.integrity.inspection import describe_repair, describe_segments
 from message_queue.storage.integrity.salvage import read_loss, record_loss
-from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
 from message_queue.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from message_queue.vendor.nodekit.lifecycle.facts import (
@@ -55,6 +52,9 @@ from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
 from message_queue.vendor.nodekit.system.tasks import wait_for_event
 
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
+
 log = logging.getLogger("message_queue.node.repair")
 
 PROOF_DELAY_S: Final = 3 * WATCH_INTERVAL_S
@@ -63,26 +63,10 @@ MIN_UPDATE_INTERVAL_S: Final = 0.02
 _LOSS_EVENTS: Final = ("damaged", "rolled_back")
 
 
-class RepairingNode(MemberNode, Protocol):
-    """The part of `QueueNode` that `OpenDirectory` uses."""
-
-    store: Store
-    metrics: Metrics
-    membership: ClusterMembership
-
-    def set_suspended(self, is_suspended: bool) -> None:
-        """Stop or resume all steps of the core."""
-
-    def report_event(self, event: CoreEvent) -> None:
-        """Log, count and publish an event."""
-
-
 class OpenDirectory(NodeDirectory, OpenDirectoryFacts):
     """The directory of a running node, which supplies the facts and acts on each decision."""
 
-    def __init__(
-        self, node: RepairingNode, lifecycle: Lifecycle, data_dir: DataDir[Identity]
-    ) -> None:
+    def __init__(self, node: QueueNode, lifecycle: Lifecycle, data_dir: DataDir[Identity]) -> None:
         super().__init__(node.config, lifecycle)
         self._node = node
         self._data_dir = data_dir

@@ -19,12 +19,14 @@ with its own dedupe mark.
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from message_queue.core.delivery.proposals import Proposal
-from message_queue.core.replication import Draft, Effects
+from message_queue.core.replication import Draft
 from message_queue.node.partition.partition_leader import PartitionLeader
-from message_queue.step_scheduler import StepScheduler
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
 
 MAX_BATCH_BYTES: Final = 4 << 20
 MAX_BATCHES_IN_FLIGHT: Final = 2
@@ -48,23 +50,6 @@ way would save frames, but no CPU time.
 """
 MAX_GATHER_S: Final = 0.003
 """The limit on that wait. It also never exceeds the time that the previous wave took to commit."""
-
-
-class ProposingNode(Protocol):
-    """The part of `QueueNode` that `Proposer` uses."""
-
-    scheduler: StepScheduler
-
-    def cluster_ms(self) -> int:
-        """Return the current cluster time."""
-
-    def propose_all(
-        self, batches: list[tuple[int, tuple[Draft, ...]]]
-    ) -> tuple[list[int], Effects]:
-        """Pass batches to the core (see `Replicator.propose_all`)."""
-
-    def apply(self, effects: Effects) -> None:
-        """Carry out the effects of a core step."""
 
 
 class BatchingPolicy:
@@ -110,7 +95,7 @@ class BatchingPolicy:
 class Proposer:
     """The scheduler that collects the pending operations of a node's leaders into waves."""
 
-    def __init__(self, node: ProposingNode) -> None:
+    def __init__(self, node: QueueNode) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._policy = BatchingPolicy()

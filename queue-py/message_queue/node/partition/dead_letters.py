@@ -32,9 +32,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
-from typing import Any, Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -42,7 +42,6 @@ from msgspec.structs import replace
 from message_queue.api.responses import error_response, has_unknown_outcome
 from message_queue.api.service import produce_leading
 from message_queue.core.delivery.acks import matches_any
-from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import (
     MessageEntry,
     Move,
@@ -53,16 +52,17 @@ from message_queue.core.delivery.message import (
 from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_id, parse_id
 from message_queue.core.operations import (
     NewMessage,
-    Operation,
     PurgeMessage,
     QueuePatterns,
     Redrive,
     RedriveMessage,
     Response,
 )
-from message_queue.metrics import Metrics
-from message_queue.node.partition.body_reader import BodyReader
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
+    from message_queue.node.partition.partition_leader import PartitionLeader
 
 log = logging.getLogger("message_queue.node.dead_letters")
 
@@ -165,42 +165,13 @@ _redrive_decoder = msgspec.msgpack.Decoder(RedriveTask)
 _msgpack = msgspec.msgpack.Encoder()
 
 
-class MovingLeader(Protocol):
-    """The part of `PartitionLeader` that `DeadLetterMover` uses."""
-
-    partition: int
-    ended: bool
-    machine: PartitionMachine
-    reader: BodyReader
-    metrics: Metrics
-
-    def process_output(self) -> None:
-        """Act on the delivery machine's pending output."""
-
-    async def store_note(self, key: str, value: bytes) -> bool:
-        """Store a note for the next leader, and return whether it is known to be durable."""
-
-
-class MovingNode(Protocol):
-    """The part of `QueueNode` that `DeadLetterMover` uses."""
-
-    def cluster_ms(self) -> int:
-        """Return the current cluster time."""
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a coroutine in the background."""
-
-    async def execute(self, operation: Operation) -> Response:
-        """Run an operation on the leader of its partition."""
-
-
 class DeadLetterMover:
     """The dead-letter moves and redrives of one `PartitionLeader`.
 
     When the leadership ends, the next leader's mover finishes any incomplete moves.
     """
 
-    def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
+    def __init__(self, leader: PartitionLeader, node: QueueNode) -> None:
         self._leader = leader
         self._node = node
         self._exhausted: dict[str, deque[MessageEntry]] = {}

@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.copies import logged_message_decoder
-from message_queue.core.delivery.inbox import TopicInbox
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
 from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
@@ -30,34 +29,12 @@ from message_queue.core.operations import (
 from message_queue.core.pass_through import (
     pass_through_of,
 )
-from message_queue.node.partition.dead_letters import MovingLeader
-from message_queue.node.topics.fanout import Fanout
-from message_queue.storage.store import Store
+
+if TYPE_CHECKING:
+    from message_queue.node.partition.partition_leader import PartitionLeader
 
 PAGE_BYTES: Final = 1 << 20
 PAGE_TIME_S: Final = 0.25
-
-
-class Clocks(Protocol):
-    """The part of `QueueNode` that an export uses."""
-
-    def cluster_ms(self) -> int:
-        """Return the current cluster time."""
-
-    def wall_ms(self) -> int:
-        """Return the wall-clock time."""
-
-
-class ExportingLeader(MovingLeader, Protocol):
-    """The part of `PartitionLeader` that an export uses."""
-
-    store: Store
-    fanout: Fanout
-    inbox: TopicInbox
-
-    @property
-    def node(self) -> Clocks:
-        """The node that the leader runs on."""
 
 
 class _Item(NamedTuple):
@@ -72,7 +49,7 @@ class _Item(NamedTuple):
     """For a pending copy, returns whether its queue receives it (see `Fanout.receives`)."""
 
 
-async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
+async def export_page(leader: PartitionLeader, op: Export) -> Response | None:
     """Return the next page of a partition, or None if the leadership ended meanwhile."""
     upto = lsn_from_wire(op.upto) or leader.machine.committed_lsn
     starts_pass = not (op.upto or op.only_dead_letters)
@@ -110,7 +87,7 @@ async def export_page(leader: ExportingLeader, op: Export) -> Response | None:
 
 
 def _page_items(
-    leader: ExportingLeader, op: Export, puts: Mapping[int, tuple[bytes, bytes]]
+    leader: PartitionLeader, op: Export, puts: Mapping[int, tuple[bytes, bytes]]
 ) -> Iterator[_Item]:
     """Yield the items in `puts`, except for the copies that the previous page contained."""
     unfinished_lsn = lsn_from_wire(op.after) + 1
@@ -131,7 +108,7 @@ def _is_dead_letter(meta: MessageMeta) -> bool:
     return "source" in msgspec.json.decode(b"{%b}" % (meta.provenance or b""))
 
 
-def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
+def _next_lsns(leader: PartitionLeader, after: int, upto: int) -> list[int]:
     """Return the held LSNs in a range, up to the limits of one page."""
     store, partition = leader.store, leader.partition
     index_view = store.index_view(partition)
@@ -146,7 +123,7 @@ def _next_lsns(leader: ExportingLeader, after: int, upto: int) -> list[int]:
     return lsns
 
 
-def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord]:
+def _declarations(leader: PartitionLeader) -> Iterator[QueueRecord | TopicRecord]:
     for queue in leader.machine.queues.table.by_name.values():
         if queue.configured:
             yield QueueRecord(queue.name, queue.settings)
@@ -156,7 +133,7 @@ def _declarations(leader: ExportingLeader) -> Iterator[QueueRecord | TopicRecord
 
 
 def _pending_copies(
-    leader: ExportingLeader, lsn: int, meta: MessageMeta, body: bytes, after_queue: str
+    leader: PartitionLeader, lsn: int, meta: MessageMeta, body: bytes, after_queue: str
 ) -> Iterator[_Item]:
     """Yield an item for each subscriber that lacks an entry of a topic's log."""
     topic = leader.fanout.topics.by_name.get(meta.queue.removeprefix(TOPIC_LOG_PREFIX))
@@ -174,7 +151,7 @@ def _pending_copies(
 
 
 def _message_record(
-    leader: ExportingLeader, lsn: int, meta: MessageMeta, body: bytes
+    leader: PartitionLeader, lsn: int, meta: MessageMeta, body: bytes
 ) -> MessageRecord | None:
     """Return the record of a message in a queue, or None if the message has expired."""
     now_ms, wall_ms = leader.node.cluster_ms(), leader.node.wall_ms()

@@ -18,7 +18,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -83,7 +83,6 @@ from message_queue.core.operations import (
     Transfer,
     Unsubscribe,
 )
-from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
 from message_queue.node.explain import describe_commit, describe_messages
 from message_queue.node.partition.body_reader import BodyReader, ReadAhead
@@ -91,17 +90,18 @@ from message_queue.node.partition.dead_letters import DeadLetterMover
 from message_queue.node.partition.drop_reporter import DropReporter
 from message_queue.node.partition.export import export_page
 from message_queue.node.partition.inspection import Inspector
-from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.purging import Purger
 from message_queue.node.partition.queue_keeper import QueueKeeper
-from message_queue.node.routing.listing import ListingNode
 from message_queue.node.topics.fanout import Fanout
-from message_queue.node.topics.publishing import MatchingNode, Publisher
+from message_queue.node.topics.publishing import Publisher
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.observability.logs import PacedLog
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
 
 log = logging.getLogger("message_queue.node.partition_leader")
 _activity_log = PacedLog(log)  # All partitions share one limit.
@@ -158,27 +158,6 @@ class PendingConsume(msgspec.Struct, eq=False):
     """
 
 
-class LeadingNode(MatchingNode, ListingNode, Protocol):
-    """The part of `QueueNode` that `PartitionLeader` uses."""
-
-    memory: MemoryBudget
-
-    def wall_ms(self) -> int:
-        """Return the wall-clock time."""
-
-    def blocking_disk(self, partition: int) -> DiskState | None:
-        """Return the state of a disk that keeps a partition from storing new messages, if any."""
-
-    def flush_soon(self, leader: PartitionLeader) -> None:
-        """Report a new operation, and schedule a proposal of the leader's next batch."""
-
-    def schedule_ticks(self, leader: PartitionLeader, *, is_urgent: bool = True) -> None:
-        """Tick `leader` regularly, because it has a pending timer."""
-
-    def report_damage(self, partition: int, lost: Spans) -> None:
-        """Report unreadable records, so that they are fetched again."""
-
-
 class PartitionLeader:
     """The server of one partition for the duration of one leadership.
 
@@ -186,7 +165,7 @@ class PartitionLeader:
     """
 
     def __init__(
-        self, machine: PartitionMachine, store: Store, node: LeadingNode, metrics: Metrics
+        self, machine: PartitionMachine, store: Store, node: QueueNode, metrics: Metrics
     ) -> None:
         self.machine = machine
         machine.queues.leases.on_expiry = self._log_expiry

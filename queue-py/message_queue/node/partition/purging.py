@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,7 +22,10 @@ from message_queue.api.responses import render_optional
 from message_queue.core.delivery.inbox import TopicInbox
 from message_queue.core.ids import lsn_to_wire
 from message_queue.core.operations import ListTopics, Purge, Response, ShowTopic
-from message_queue.node.routing.listing import ListingNode, collect
+from message_queue.node.routing.listing import collect
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
 
 Commit = Callable[[Callable[[int], Response | None]], Awaitable[Response | None]]
 """A function that starts a change with a new token, and waits for its response."""
@@ -30,7 +34,7 @@ Commit = Callable[[Callable[[int], Response | None]], Awaitable[Response | None]
 class Purger:
     """The purges and deletions of one `PartitionLeader`."""
 
-    def __init__(self, node: ListingNode, inbox: TopicInbox, commit: Commit) -> None:
+    def __init__(self, node: QueueNode, inbox: TopicInbox, commit: Commit) -> None:
         self._node = node
         self._inbox = inbox
         self._commit = commit

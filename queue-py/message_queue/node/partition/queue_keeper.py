@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -24,7 +24,10 @@ from message_queue.core.delivery.machine import SETTINGS_PREFIX
 from message_queue.core.delivery.message import KEPT_KEY, Settings, strict_dead_letter_queue
 from message_queue.core.delivery.topics import PartitionTopics, Subscriber
 from message_queue.core.operations import Configure, Response, Subscribe, Subscription
-from message_queue.node.partition.dead_letters import MovingLeader, MovingNode
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
+    from message_queue.node.partition.partition_leader import PartitionLeader
 
 RETRY_S: Final = 0.5
 
@@ -32,7 +35,7 @@ RETRY_S: Final = 0.5
 class QueueKeeper:
     """The keeper of the queues that one `PartitionLeader` refers to."""
 
-    def __init__(self, leader: MovingLeader, node: MovingNode, topics: PartitionTopics) -> None:
+    def __init__(self, leader: PartitionLeader, node: QueueNode, topics: PartitionTopics) -> None:
         self._leader = leader
         self._node = node
         self._topics = topics

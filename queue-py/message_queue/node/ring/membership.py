@@ -15,17 +15,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any, Protocol, assert_never
+from typing import TYPE_CHECKING, assert_never
 
 import msgspec
 
 from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.clock import monotonic_ms
-from message_queue.config import Config
 from message_queue.core.messages import MAX_NODES, Member, Membership
-from message_queue.core.operations import ChangeRing, Operation, Response
+from message_queue.core.operations import ChangeRing, Response
 from message_queue.core.placement.membership import (
     ChangeRejected,
     has_departed,
@@ -36,11 +34,9 @@ from message_queue.core.placement.membership import (
 from message_queue.core.replication import (
     ChangeAccepted,
     CoreEvent,
-    Effects,
     Join,
     Leave,
     NotLeader,
-    Replicator,
 )
 from message_queue.node.ring.bootstrap import (
     JoinRequest,
@@ -48,11 +44,12 @@ from message_queue.node.ring.bootstrap import (
     save_ring,
     send_join_request,
 )
-from message_queue.node.routing.peer_table import PeerTable
-from message_queue.transport.peers import Hello, PeerTransport
+from message_queue.transport.peers import Hello
 from message_queue.vendor.nodekit.config.addresses import parse_address
-from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
 
 log = logging.getLogger("message_queue.node.membership")
 
@@ -78,35 +75,10 @@ _REJECTIONS = {
 }
 
 
-class MemberNode(Protocol):
-    """The part of `QueueNode` that `ClusterMembership` uses."""
-
-    config: Config
-    events: EventHub
-    replicator: Replicator
-    links: PeerTransport[Any]
-    peers: PeerTable
-
-    def apply(self, effects: Effects) -> None:
-        """Carry out the effects of a core step."""
-
-    def notify_change(self) -> None:
-        """Wake the tasks that are waiting in `wait_for_change`."""
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> object:
-        """Run a coroutine in the background."""
-
-    async def wait_for_change(self, timeout_s: float) -> None:
-        """Wait until a leader or the ring changes, or until the timeout expires."""
-
-    async def execute(self, operation: Operation) -> Response:
-        """Run an operation on the leader of its partition."""
-
-
 class ClusterMembership:
     """One node's view of the cluster's members and their addresses."""
 
-    def __init__(self, node: MemberNode, assignment: RingAssignment, data_dir: Path) -> None:
+    def __init__(self, node: QueueNode, assignment: RingAssignment, data_dir: Path) -> None:
         self._node = node
         self.assignment = assignment
         self._data_dir = data_dir

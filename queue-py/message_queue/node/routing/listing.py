@@ -12,19 +12,21 @@ holds messages or until its leader changes, because mistyped names would otherwi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import Struct
 
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.responses import format_topic
-from message_queue.core.operations import ListQueues, ListTopics, Operation, Response
+from message_queue.core.operations import ListQueues, ListTopics, Response
 from message_queue.core.placement.ring import PARTITIONS
-from message_queue.node.partition.inspection import Inspector
-from message_queue.node.topics.fanout import Fanout
 from message_queue.step_scheduler import iter_chunks
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
+    from message_queue.node.partition.partition_leader import PartitionLeader
 
 RETRY_FOR_S: Final = 1.5
 """How long failed requests are repeated. A failed leader is normally replaced within this time."""
@@ -41,31 +43,7 @@ class _Share(Struct):
 _share_decoder: Final = msgspec.json.Decoder(_Share)
 
 
-class ListingNode(Protocol):
-    """The part of `QueueNode` that a listing uses."""
-
-    def leader(self, partition: int) -> int | None:
-        """Return the position of the partition's leader, if one is known."""
-
-    def is_cut_off(self) -> bool:
-        """Return whether the node has lost contact with a majority of the cluster."""
-
-    def execute(self, operation: Operation) -> Awaitable[Response]:
-        """Run an operation on the leader of its partition."""
-
-
-class ListingLeader(Protocol):
-    """The part of `PartitionLeader` that a listing uses."""
-
-    partition: int
-    fanout: Fanout
-    inspector: Inspector
-
-    def queue_names(self) -> list[str]:
-        """Return the names of the queues in this partition."""
-
-
-async def list_share(leaders: Sequence[ListingLeader], op: ListQueues | ListTopics) -> Response:
+async def list_share(leaders: Sequence[PartitionLeader], op: ListQueues | ListTopics) -> Response:
     """Return the response to a list operation, given the leaders that serve on this node."""
     # Each partition gets its own chunks, because the diagnosis of a busy queue takes milliseconds.
     lists = [await encode_json_list(_describe(leader, op)) for leader in leaders]
@@ -74,7 +52,7 @@ async def list_share(leaders: Sequence[ListingLeader], op: ListQueues | ListTopi
     return Response(200, b'{"partitions":%b,"items":[%b]}' % (partitions, items))
 
 
-def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[object]:
+def _describe(leader: PartitionLeader, op: ListQueues | ListTopics) -> Iterable[object]:
     if isinstance(op, ListQueues):
         return map(leader.inspector.stats, leader.queue_names())
     topics = leader.fanout.topics
@@ -86,7 +64,7 @@ def _describe(leader: ListingLeader, op: ListQueues | ListTopics) -> Iterable[ob
 
 
 async def collect(
-    node: ListingNode, operation: Callable[[int], ListQueues | ListTopics], name_field: str
+    node: QueueNode, operation: Callable[[int], ListQueues | ListTopics], name_field: str
 ) -> tuple[dict[str, dict[str, Any]], bool]:
     """Return the items of all partitions by name, and whether every partition is covered."""
     loop = asyncio.get_running_loop()

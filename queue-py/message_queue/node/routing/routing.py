@@ -34,9 +34,9 @@ import asyncio
 import heapq
 import logging
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -50,7 +50,6 @@ from message_queue.core.operations import (
     Consume,
     Delivered,
     DirectOperation,
-    NodeMessage,
     Operation,
     Produce,
     Publish,
@@ -61,12 +60,12 @@ from message_queue.core.operations import (
     target_partition,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
-from message_queue.metrics import Metrics
 from message_queue.node.routing.forwarding import NO_RESPONSE, ForwardSender
-from message_queue.node.routing.peer_table import PeerTable
-from message_queue.transport.peers import PeerTransport
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
 
 log = logging.getLogger("message_queue.node.routing")
 
@@ -97,43 +96,6 @@ MAX_LOGGED_QUEUES = 1024
 _TIMED_OUT = unknown_outcome("No answer in time")
 REVOKE_TIMEOUT_S = 30.0
 """How long a node keeps trying to release deliveries that it may have missed."""
-
-
-class RoutingNode(Protocol):
-    """The part of `QueueNode` that `Router` uses."""
-
-    position: int
-    incarnation: int
-    peers: PeerTable
-    links: PeerTransport[Any]
-    metrics: Metrics
-
-    def leader(self, partition: int) -> int | None:
-        """Return the position of the partition's leader, if one is known."""
-
-    def begin(self, partition: int, op: Operation, done: ResponseCallback) -> Cancel | None:
-        """Start an operation locally."""
-
-    def send(self, position: int, message: NodeMessage) -> bool:
-        """Queue a message for a peer."""
-
-    def find_relay(self, partition: int) -> int | None:
-        """Return a peer that can reach the partition's leader, if there is one."""
-
-    def is_cut_off(self) -> bool:
-        """Return whether the node has lost contact with a majority of the cluster."""
-
-    def rejection_reason(self) -> str | None:
-        """Return the reason why the node rejects all operations, if it does."""
-
-    def unreachable_members(self) -> list[str]:
-        """Return the addresses of the disconnected members."""
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> object:
-        """Run a coroutine in the background."""
-
-    async def wait_for_change(self, timeout_s: float) -> None:
-        """Wait until a leader or the ring changes, or until the timeout expires."""
 
 
 class PendingOperation(Struct, eq=False):
@@ -193,10 +155,10 @@ class PendingOperation(Struct, eq=False):
 class Router:
     """The component that takes each operation to its leader, with retries and timeouts.
 
-    `begin`, `execute` and `consume` implement the methods of `api.service.Service`.
+    The APIs call `begin`, `execute` and `consume` through `NodeService`.
     """
 
-    def __init__(self, node: RoutingNode, *, slow_motion: bool = False) -> None:
+    def __init__(self, node: QueueNode, *, slow_motion: bool = False) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._extra_timeout_s = CLASSROOM_EXTRA_TIMEOUT_S if slow_motion else 0.0
@@ -225,15 +187,26 @@ class Router:
     def begin(
         self, operation: DirectOperation, done: Callable[[Response], None], forward: bool = True
     ) -> None:
-        """Start an operation, and call `done` with its response. Operations keep their order."""
+        """Start an operation like `execute`, but with a callback instead of a task.
+
+        Operations reach their partition in the order of these calls. `done` is called exactly once,
+        possibly before this method returns.
+        """
         self._submit(operation, done, forward, ordered=forward)
 
     async def execute(self, operation: Operation, forward: bool = True) -> Response:
-        """Run an operation and return its response."""
+        """Run an operation on its leader and return the response.
+
+        The status is 503 if there is no leader. It is 421 if another node is the leader and
+        `forward` is false.
+        """
         return (await self.consume(operation, forward)).response
 
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
-        """Run an operation, and return its response with a function that undoes its leases."""
+        """Run an operation, and return its response with a function that undoes its leases.
+
+        If the call is canceled, no message stays leased.
+        """
         future: asyncio.Future[Response] = self._loop.create_future()
         pending = self._submit(
             operation, partial(set_result_if_pending, future), forward, ordered=False

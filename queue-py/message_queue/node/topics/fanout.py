@@ -13,7 +13,7 @@ import logging
 from bisect import bisect_right
 from collections import deque
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -36,10 +36,13 @@ from message_queue.core.operations import (
     Transfer,
 )
 from message_queue.core.topic_filter import Candidate
-from message_queue.node.partition.dead_letters import MovingLeader, next_pause_s
-from message_queue.node.topics.publishing import MatchingNode
+from message_queue.node.partition.dead_letters import next_pause_s
 from message_queue.node.topics.transfer_slots import TransferSlots
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
+    from message_queue.node.partition.partition_leader import PartitionLeader
 
 log = logging.getLogger("message_queue.node.fanout")
 
@@ -65,7 +68,7 @@ class _WaitingPublish(NamedTuple):
 class Fanout:
     """The transfers from all topics of one `PartitionLeader`."""
 
-    def __init__(self, leader: MovingLeader, node: MatchingNode) -> None:
+    def __init__(self, leader: PartitionLeader, node: QueueNode) -> None:
         self.topics = PartitionTopics(leader.machine)
         self._leader = leader
         self._node = node

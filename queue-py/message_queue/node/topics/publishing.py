@@ -19,15 +19,17 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, cast
 
 from message_queue.api.responses import definite_failure, error_response
 from message_queue.core.delivery.topics import Matches, PartitionTopics
 from message_queue.core.operations import Publish, ResponseCallback
 from message_queue.core.topic_filter import Steps
-from message_queue.node.partition.dead_letters import MovingNode
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+
+if TYPE_CHECKING:
+    from message_queue.node.node import QueueNode
 
 log = logging.getLogger("message_queue.node.publishing")
 
@@ -68,18 +70,6 @@ class MatchScheduler:
         self._steps = 0
 
 
-class MatchingNode(MovingNode, Protocol):
-    """The part of `QueueNode` that `Publisher` and `Fanout` use."""
-
-    match_scheduler: MatchScheduler
-
-    def may_serve(self, partition: int) -> bool:
-        """Return whether the node currently holds the partition's leader lease."""
-
-    def is_busy_storing(self, partition_bytes: int) -> bool:
-        """Return whether a partition that is storing `partition_bytes` must accept no more yet."""
-
-
 class _WaitingPublish(NamedTuple):
     op: Publish
     done: ResponseCallback
@@ -102,7 +92,7 @@ class Publisher:
         self,
         partition: int,
         topics: PartitionTopics,
-        node: MatchingNode,
+        node: QueueNode,
         store: Callable[[Publish, Matches, ResponseCallback], None],
     ) -> None:
         self._partition = partition

@@ -19,7 +19,7 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 from secure_store.api.events import Subscriber
 from secure_store.api.keys.watch_events import KeyEvent, create_events, format_event
@@ -28,6 +28,9 @@ from secure_store.core.access.watch_scope import UNRESTRICTED
 from secure_store.core.keyspace.changes import Change
 from secure_store.core.replication.records import Position
 from secure_store.vendor.nodekit.http.events import Streams
+
+if TYPE_CHECKING:
+    from secure_store.api.keys.watch_source import WatchSource
 
 MAX_WATCHERS = 256
 MAX_QUEUED_RECORDS = 1024
@@ -45,37 +48,6 @@ class EventId(NamedTuple):
     seq: int
     hash_digits: str
     scope: str
-
-
-class WatchSource(Protocol):
-    """The node, as seen by one watch."""
-
-    def select(self, events: Sequence[KeyEvent]) -> list[KeyEvent]:
-        """Return the events for the keys under the watched prefix that the token may read."""
-
-    def scope(self) -> str:
-        """Return the current scope of the watch."""
-
-    def count_watchers(self) -> int:
-        """Return the number of open watches, including this one."""
-
-    def position(self) -> Position | None:
-        """Return the position of the last decided record, or None if it is not known."""
-
-    def records_after(self, event: EventId) -> list[tuple[tuple[Change, ...], Position]] | None:
-        """Return the records decided after an event, or None if they cannot be replayed."""
-
-    def can_serve(self) -> bool:
-        """Return False if every read would get a 503."""
-
-    def is_unconfirmed(self, key: str) -> bool:
-        """Return whether a read of the key would wait for a write from before a restart."""
-
-    def must_withhold(self, event: KeyEvent, now_ms: int) -> bool:
-        """Return whether the event sets a value that a read would no longer return."""
-
-    def audit(self, events: Sequence[KeyEvent]) -> None:
-        """Record in the audit log that these values are being sent."""
 
 
 class Watcher(Subscriber):

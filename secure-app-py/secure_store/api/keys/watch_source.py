@@ -27,7 +27,7 @@ async def watch(context: RequestContext, request: web.BaseRequest) -> web.Stream
     access.check_read_from(context)
     service.watches.check_capacity()
     watcher = Watcher(
-        _RequestSource(context, prefix),
+        WatchSource(context, prefix),
         lambda: service.authenticator.is_still_valid(principal),
         principal,
         now_ms=service.clock.now_ms,
@@ -38,8 +38,8 @@ async def watch(context: RequestContext, request: web.BaseRequest) -> web.Stream
     return await service.watches.serve(request, watcher, lambda _: watcher.start(last_id))
 
 
-class _RequestSource:
-    """The implementation of `WatchSource` for one request."""
+class WatchSource:
+    """The node, as seen by one watch."""
 
     def __init__(self, context: RequestContext, prefix: str) -> None:
         self._context = context
@@ -50,6 +50,7 @@ class _RequestSource:
         self._scope_rules: list[CompiledRules] = []
 
     def select(self, events: Sequence[KeyEvent]) -> list[KeyEvent]:
+        """Return the events for the keys under the watched prefix that the token may read."""
         keys = {event.change.key for event in events if event.change.key.startswith(self._prefix)}
         if not keys:
             return []
@@ -57,6 +58,7 @@ class _RequestSource:
         return [event for event in events if event.change.key in keys]
 
     def scope(self) -> str:
+        """Return the current scope of the watch."""
         policies = self._service.view.policies
         role_sets = self._service.authorizer.role_sets(self._context.principal)
         if (rules := list(map(policies.compiled, role_sets))) != self._scope_rules:
@@ -65,15 +67,19 @@ class _RequestSource:
         return self._scope
 
     def count_watchers(self) -> int:
+        """Return the number of open watches, including this one."""
         return len(self._service.watches.subscribers)
 
     def position(self) -> Position | None:
+        """Return the position of the last decided record, or None if it is not known."""
         return self._service.reader.position()
 
     def records_after(self, event: EventId) -> list[tuple[tuple[Change, ...], Position]] | None:
+        """Return the records decided after an event, or None if they cannot be replayed."""
         return self._service.reader.records_after(event.seq, event.hash_digits)
 
     def can_serve(self) -> bool:
+        """Return False if every read would get a 503."""
         service = self._service
         return (
             service.routing.availability() is Availability.SERVING
@@ -81,9 +87,11 @@ class _RequestSource:
         )
 
     def is_unconfirmed(self, key: str) -> bool:
+        """Return whether a read of the key would wait for a write from before a restart."""
         return self._service.reader.is_unconfirmed(key)
 
     def must_withhold(self, event: KeyEvent, now_ms: int) -> bool:
+        """Return whether the event sets a value that a read would no longer return."""
         if not isinstance(event.change, PutValue):
             return False
         if event.checked_revision != (revision := self._service.watches.revision):
@@ -104,6 +112,7 @@ class _RequestSource:
         return None
 
     def audit(self, events: Sequence[KeyEvent]) -> None:
+        """Record in the audit log that these values are being sent."""
         context, audit_key = self._context, self._service.audit_access.audit_key
         for event in events:
             event.audit_key = event.audit_key or audit_key(event.change.key)
