@@ -1,4 +1,4 @@
-"""Nack reasons and single dead letters in a cluster whose first node runs release 0.6.0."""
+"""Nack reasons and single dead letters with a node of the last release, and clients of 0.6.0."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from scripts.tests.releases import (
     service_cluster,
 )
 from testkit.cluster import Cluster, until
+from testkit.releases import LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 OLD, NEW, OTHER_NEW = range(3)
@@ -42,7 +43,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     cluster = service_cluster("queue", main_file_of("queue"), tmp_path_factory.mktemp("mixed"))
     async with cluster:
         await cluster.nodes[OLD].terminate()
-        cluster.nodes[OLD].argv[1] = str(main_file_of("queue", "0.6.0"))
+        cluster.nodes[OLD].argv[1] = str(main_file_of("queue", LAST_VERSION))
         cluster.start(OLD)
         await cluster.ready(OLD)
         await wait_until_balanced(cluster)
@@ -93,11 +94,11 @@ async def test_nack_with_a_reason_keeps_its_delay(
         await wait_for(cluster, queue, 1, "delayed")
 
 
-async def test_old_owner_ignores_a_forwarded_reason(cluster: Cluster) -> None:
+async def test_old_owner_keeps_a_forwarded_reason(cluster: Cluster) -> None:
     queue = await create_queue(cluster, OLD, max_deliveries=1)
     await fail_message(cluster, queue)
     [letter] = await wait_for(cluster, f"{queue}.dead", 1)
-    assert "nack_reason" not in letter
+    assert letter["nack_reason"] == "why"
 
 
 @pytest.mark.parametrize("owner", [OLD, OTHER_NEW])
@@ -108,28 +109,24 @@ async def test_request_for_one_letter_never_affects_all(cluster: Cluster, owner:
         await fail_message(cluster, queue)
     ids = [letter["id"] for letter in await wait_for(cluster, dead, 6)]
     redrive, messages = f"/queues/{queue}/redrive", f"/queues/{dead}/messages"
-    for invalid_id, status in (("", 400), (None, 400), ("x", 409 if owner == OLD else 404)):
+    for invalid_id, status in (("", 400), (None, 400), ("x", 404)):
         await send(cluster, NEW, redrive, {"id": invalid_id}, status=status)
     await send(cluster, NEW, f"{redrive}?id=", {}, status=400)
     await send(cluster, NEW, f"{messages}/", method="DELETE", status=404)
-    await send(cluster, OLD, redrive, {"id": ids[0]}, status=400)
-    await send(cluster, OLD, f"{redrive}?id={ids[0]}", {}, status=400)
-    await send(cluster, OLD, f"{messages}/{ids[0]}", method="DELETE", status=404)
     await wait_for(cluster, dead, 6)
 
-    status = 409 if owner == OLD else 200
-    await send(cluster, NEW, redrive, {"id": ids[3]}, status=status)
-    await send(cluster, NEW, f"/queues/{dead}/redrive?id={ids[4]}", {}, status=status)
-    await send(cluster, NEW, f"{messages}/{ids[5]}", method="DELETE", status=status)
-    await wait_for(cluster, dead, 6 if owner == OLD else 3)
+    await send(cluster, NEW, redrive, {"id": ids[3]})
+    await send(cluster, NEW, f"/queues/{dead}/redrive?id={ids[4]}", {})
+    await send(cluster, NEW, f"{messages}/{ids[5]}", method="DELETE")
+    await wait_for(cluster, dead, 3)
 
     for version, reason in (("0.6.0", "-"), (None, "why")):
         env = client_environment("queue", cluster, version)
         output = await run_python("-c", READER, dead, cwd=cluster.root, env=env)
         assert output.split() == ["max_deliveries", reason]
-    await wait_for(cluster, dead, 4 if owner == OLD else 1)
+    await wait_for(cluster, dead, 1)
     await send(cluster, OLD, redrive, {})
-    for message in await wait_for(cluster, queue, 4 if owner == OLD else 3):
+    for message in await wait_for(cluster, queue, 3):
         assert "nack_reason" not in message
 
 
@@ -167,4 +164,4 @@ async def test_every_node_lists_and_explains_queues(cluster: Cluster, owner: int
         held = await run_python(
             "-m", "message_queue", "peek", queue, "--state=in_flight", **options
         )
-        assert ("worker-1" in held) == (owner == NEW and version is None)
+        assert ("worker-1" in held) == (version is None)

@@ -5,7 +5,6 @@ After each upgrade, requests go to every node, so old and new nodes must exchang
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -105,21 +104,11 @@ async def keeps_hold_after_withdrawn_renewal(cluster: Cluster, name: str) -> boo
     return results.pop()
 
 
-async def test_lock_rules_change_only_after_the_last_upgrade(tmp_path: Path) -> None:
+async def test_lock_rules_change_when_an_old_cluster_is_upgraded(tmp_path: Path) -> None:
     old_main_file = main_file_of("lock", "0.5.0")  # The last release with the earlier rules.
     async with service_cluster("lock", old_main_file, tmp_path) as cluster:
+        assert not await keeps_hold_after_withdrawn_renewal(cluster, "old")
+        await cluster.terminate_all()
         install(cluster, main_file_of("lock"))
-        for index, node in enumerate(cluster.nodes):
-            assert await node.terminate() == 0
-            node.start()
-            await cluster.ready(index)
-            for leader in range(cluster.size):
-                if (await send(cluster, leader, "/status"))["state"] != "LEADER":
-                    await send(cluster, leader, "/admin/transfer", {"target": f"node{leader + 1}"})
-                is_held = await keeps_hold_after_withdrawn_renewal(cluster, f"{index}-{leader}")
-                assert is_held == (index == cluster.size - 1)
-        install(cluster, old_main_file)
-        assert await cluster.nodes[0].terminate() == 0
-        shutil.rmtree(cluster.views[0].data_dir)
-        cluster.nodes[0].start()
-        await until(lambda: "upgrade the node" in cluster.nodes[1].output())
+        await cluster.start_all()
+        assert await keeps_hold_after_withdrawn_renewal(cluster, "new")

@@ -214,8 +214,7 @@ def test_canceled_acquire_leaves_no_waiter() -> None:
     simulate(main)
 
 
-@pytest.mark.parametrize("rejects_withdraw", [False, True])
-def test_delayed_acquire_has_no_effect_after_abort(monkeypatch, rejects_withdraw: bool) -> None:
+def test_delayed_acquire_has_no_effect_after_abort(monkeypatch) -> None:
     delayed = []
     submit = NodeService.submit
 
@@ -223,8 +222,6 @@ def test_delayed_acquire_has_no_effect_after_abort(monkeypatch, rejects_withdraw
         if isinstance(command, Acquire):
             delayed.append(command)
             raise ApiError(504, "Gateway timeout", definite=False)
-        if rejects_withdraw and isinstance(command, Withdraw):  # As a leader of 0.5.0 may.
-            raise ApiError(409, "Cluster upgrade incomplete", status="upgrade")
         return submit(node, command, listener)
 
     async def main(service: SimulatedService) -> None:

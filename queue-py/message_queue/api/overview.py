@@ -45,8 +45,7 @@ class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
         by: The sort order.
         most: The maximum number of queues. Example: 100
         here: Whether to consider only the queues that this node leads.
-        explain: Whether to add `stalled`, and the fields that explain each queue's backlog. They
-            can be absent while the cluster has a node of 0.6.0.
+        explain: Whether to add `stalled`, and the fields that explain each queue's backlog.
     """
 
     search: Annotated[str, Meta(max_length=256)] = ""
@@ -185,15 +184,10 @@ class OverviewHandler:
                 "by": query.by,
                 "most": query.most,
                 "here": "true",
+                "explain": query.explain,
             }
             target = f"/overview?{urlencode(parameters)}"
-            suffix = "&explain=true" if query.explain else ""
-            responses = await self._peers.query_all(request, target + suffix, PEER_TIMEOUT_S)
-            if any(
-                isinstance(body, PeerQueryError) and str(body) == "Unknown field"
-                for _, _, body in responses
-            ):  # A node of 0.6.0 rejects `explain`.
-                responses = await self._peers.query_all(request, target, PEER_TIMEOUT_S)
+            responses = await self._peers.query_all(request, target, PEER_TIMEOUT_S)
             for name, _, peer_response in responses:
                 if isinstance(peer_response, PeerQueryError):
                     overview.missing[name] = str(peer_response)
@@ -246,7 +240,7 @@ class OverviewHandler:
             stats["oldest_age_ms"],
             stored,
             self._name,
-            # A node of 0.6.0 rejects these fields, so only explained queues have them.
+            # Only explained queues have these fields.
             acked if "cause" in stats else UNSET,
             failed if "cause" in stats else UNSET,
             stats.get("consumers", UNSET),

@@ -301,7 +301,6 @@ class QueueStats(Struct, forbid_unknown_fields=True):
     replicas: list[str]
     epoch: Size
     redrive: RedriveStats | None = None
-    # These fields are absent while a node of 0.6.0 owns the queue.
     acked: Size = 0
     failed: Size = 0
     consumers: Size = 0

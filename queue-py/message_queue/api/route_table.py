@@ -249,7 +249,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(Purged,),
             responses={
                 404: "The queue has no such message",
-                409: "The message is in flight, or a node runs an older release",
+                409: "The message is in flight",
                 **_ROUTED_STATUSES,
             },
             description="For a dead letter, the queue in the path is the dead-letter queue.",
@@ -271,7 +271,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             responses={
                 404: "The queue has no dead letter with this `id`",
                 409: "A redrive is already in progress. With `id`, also if the message is in "
-                "flight, or if a node runs an older release",
+                "flight",
                 **_ROUTED_STATUSES,
             },
             description="The queue in the path is either the source queue or the dead-letter "

@@ -342,7 +342,7 @@ def redrive(
             time.sleep(POLL_INTERVAL_S)
             stats = call(url, token, "GET", path_of("queues", row["queue"]))
             remaining = stats["ready"] + stats["in_flight"] + stats["delayed"]
-            # An owner reports no progress if it runs 0.6.0, or took over after the redrive's end.
+            # An owner reports no progress if it took over after the redrive's end.
             update = stats.get("redrive") or {
                 "status": "redriving" if remaining else "redriven",
                 "messages": max(row["messages"], total - remaining),

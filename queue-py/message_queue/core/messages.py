@@ -260,8 +260,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     # Partitions whose leader is a third node that responds to the sender. A receiver that cannot
     # reach that leader may relay requests through the sender.
     relays: tuple[PartitionId, ...] = ()
-    # Two unused fields, which keep `disk` at its position in the array. Release 0.5.0 sends the
-    # ends of logs in them, and treats 0 as unknown.
+    # Two unused fields, which keep `disk` at its position in the array.
     log_end: Count = 0
     peer_log_end: Count = 0
     disk: DiskState = DiskState.HEALTHY  # The sender's disk.

@@ -93,7 +93,7 @@ class Ticket(Struct, frozen=True, array_like=True, gc=False):
     forward: Count = 0
     """A random number for one attempt to forward the request, or 0. The router sets it."""
     name: str = ""
-    """The consumer's name, which is only displayed. Nodes of 0.6.0 ignore it."""
+    """The consumer's name, which is only displayed."""
 
 
 @final

@@ -30,7 +30,7 @@ from message_queue.vendor.nodekit.peers.handshake import LinkFailure
 
 LINK_SERVICE, LINK_PATH = "message_queue", "/peer/link"
 
-VERSIONS = (3, 4)
+VERSIONS = (4, 4)
 """The oldest and newest protocol versions that this release supports.
 
 Consecutive releases share at least one. Appending a field to a message needs no new version,
@@ -168,11 +168,6 @@ class PeerTransport(Generic[M]):
         """The positions whose outgoing link is up."""
         return frozenset(self._links.outgoing)
 
-    def is_older(self, position: int, version: int) -> bool:
-        """Return whether the link to a peer is up and uses a protocol older than `version`."""
-        link = self._links.outgoing.get(position)
-        return link is not None and link.version < version
-
     def is_restarting(self, position: int) -> bool:
         """Return whether a peer has announced its shutdown and is not overdue."""
         return self._links.restart.expects_absence(position)
@@ -257,7 +252,7 @@ class PeerTransport(Generic[M]):
                 "number of --peers, --replication_factor or --virtual_nodes"
             )
         if self._has_left(hello.position):
-            return f"node {hello.position} {Rejection.DEPARTED}"  # Release 0.5.0 compares it all.
+            return f"node {hello.position} {Rejection.DEPARTED}"
         if hello.position == self._me.position:
             return (
                 f"{hello.node_id!r} and {self._me.node_id!r} both claim position {hello.position}: "

@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from collections.abc import Iterable, Mapping
 from contextlib import aclosing
-from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -133,26 +132,10 @@ def release(
             "client_id": client_id or _find_holder(connection, name, fencing_token),
             "fencing_token": fencing_token,
             "request_id": secrets.token_hex(8),
+            "revoke": True,  # The holder's keepalives then report the loss.
         }
-        _revoke(connection, request)
+        connection.request("POST", "/release", body=request, idempotent=True)
     terminal.echo(f"released {terminal.escape(name)}")
-
-
-def _revoke(connection: Connection, body: Mapping[str, object]) -> None:
-    """Release another client's hold, so that its keepalives report the loss if possible."""
-
-    def is_unsupported(error: admin_client.RejectedError) -> bool:
-        # A leader of release 0.5.0 responds so if it does not know the release of some member.
-        return error.body.get("status") == "upgrade"
-
-    send = partial(connection.request, "POST", "/release", idempotent=True)
-    if send(body={**body, "revoke": True}, tolerate=is_unsupported) is None:
-        send(body=body)
-        terminal.echo(
-            "warning: the cluster's upgrade is incomplete, so the holder detects the loss only if "
-            "its keepalives list fencing_tokens",
-            error=True,
-        )
 
 
 def _find_holder(connection: Connection, name: str, fencing_token: int | None) -> str:

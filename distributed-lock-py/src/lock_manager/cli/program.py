@@ -52,18 +52,10 @@ class Connection(NamedTuple):
         except ValueError as error:
             commands.fail(str(error), 2)
 
-    def request(
-        self,
-        method: str,
-        path: str,
-        *,
-        tolerate: Callable[[admin_client.RejectedError], bool] = lambda _: False,
-        **options: Any,
-    ) -> Any:
+    def request(self, method: str, path: str, **options: Any) -> Any:
         """Send a request and return the body of the response. If it fails, print why and exit.
 
-        Return `None` for a rejection that `tolerate` accepts. `options` are passed to
-        `admin_client.request`.
+        `options` are passed to `admin_client.request`.
         """
 
         async def send() -> Any:
@@ -73,8 +65,6 @@ class Connection(NamedTuple):
                     self.urls, method, path, token=self.token, tls=tls, **options
                 )
             except admin_client.RejectedError as error:
-                if tolerate(error):
-                    return None
                 commands.fail(f"request rejected: {describe_rejection(error)}", 1)
 
         return commands.run_or_exit(send())

@@ -23,7 +23,7 @@ from lock_manager.client.errors import (
     raise_for_response,
 )
 from lock_manager.client.identity import derive_client_id
-from lock_manager.client.leases import Lease, tokens_by_name
+from lock_manager.client.leases import Lease
 from lock_manager.client.specs import LockSpec, check_name
 from lock_manager.vendor.nodekit.client.errors import WaitElapsedError
 from lock_manager.vendor.nodekit.client.numbering import NumberedRequest, RequestNumbering
@@ -36,9 +36,6 @@ WATCH_WAIT_MS = 30_000
 # A proxy may pass probes to another node, so only an overdue poll reveals a frozen one.
 PROXY_WATCH_WAIT_MS = 2_000
 RELEASE_TIMEOUT_S = 5.0
-# The bounds on how long to wait for the result of an acquire that is being aborted.
-MIN_ABORT_TIMEOUT_S = 0.02
-MAX_ABORT_TIMEOUT_S = 2.0
 RETRY_PAUSE_S = 0.5  # The pause after an error that a retry is unlikely to fix.
 MAX_LISTED_LOCKS = 500  # This keeps an acquire below 1 MiB, even with the longest names.
 REPLY_RETENTION_S = 300.0  # Half the time for which the cluster remembers a request ID.
@@ -293,8 +290,8 @@ class LockProtocol:
             await self.release(acquisition.lease)
         elif body is not None and acquisition.rejection is not None:
             await self._release_remaining(names, body["client_id"], acquisition.rejection)
-        elif body is not None and not await self._withdraw(acquisition, body):
-            await self._abort_acquire(names, body)
+        elif body is not None:
+            await self._withdraw(acquisition, body)
         acquisition.close_request()
 
     @staticmethod
@@ -327,8 +324,8 @@ class LockProtocol:
             for name in sorted(set(names).difference(rejection.body.get("lost", ()))):
                 await self._release(owner, name)
 
-    async def _withdraw(self, acquisition: Acquisition, acquire_body: dict[str, Any]) -> bool:
-        """Undo an acquire whose outcome is unknown. Return false if the cluster cannot do that.
+    async def _withdraw(self, acquisition: Acquisition, acquire_body: dict[str, Any]) -> None:
+        """Undo an acquire whose outcome is unknown.
 
         One log entry ends the wait, releases the grant or consumes the request ID, so the acquire
         and the withdrawal may arrive in either order.
@@ -337,43 +334,9 @@ class LockProtocol:
         body = {"client_id": owner, "request_id": acquire_body["request_id"]}
         reply = await self._post_until_decided("/withdraw", body, names[0])
         if reply.status != 200:
-            return False
-        if not reply.body["found"] and self._now() - acquisition.sent_s > REPLY_RETENTION_S:
+            log.warning("could not release %s: %s", names[0], reply.body.get("error"))
+        elif not reply.body["found"] and self._now() - acquisition.sent_s > REPLY_RETENTION_S:
             for name in names:  # The cluster may have granted the request, and forgotten its ID.
-                await self._release(owner, name)
-        return True
-
-    async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
-        """Abort an acquire after the leader has rejected `/withdraw`.
-
-        A leader of release 0.5.0 does that if it does not know the release of some member, for
-        example because that member has been down since the upgrade to 0.5.0.
-
-        First send a release with the acquire's own request ID. This consumes the ID, so any copy of
-        the acquire that arrives later has no effect.
-
-        If the acquire arrived first, the release fails with 422 (request ID reused). The acquire
-        then either has a result, or keeps waiting until the leader notices that its connections are
-        closed. Resend the acquire to get its result, and release whatever was granted.
-        """
-        owner, request_id = acquire_body["client_id"], acquire_body["request_id"]
-        timeout_s = MIN_ABORT_TIMEOUT_S
-        while (reply := await self._release(owner, names[0], request_id=request_id)).status == 422:
-            try:
-                result = await self.cluster.post("/acquire", acquire_body, timeout_s=timeout_s)
-            except Unavailable:
-                # The leader must notice the disconnect before the next release arrives.
-                await self.cluster.sleep(timeout_s)
-                timeout_s = min(timeout_s * 2, MAX_ABORT_TIMEOUT_S)
-                continue
-            if result.status == 200:
-                await self._release_tokens(owner, tokens_by_name(result.body))
-            await self._release_remaining(names, owner, result)
-            return
-        if reply.status == 200:
-            # The acquire succeeded so long ago that its request ID has expired. Release the
-            # remaining locks as well.
-            for name in names[1:]:
                 await self._release(owner, name)
 
     async def _release(

@@ -32,8 +32,7 @@ class LogReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         term: The node's current term.
         last_entry: The term and the index of its last entry.
         token_floor: If its store was salvaged, a number above every token that it has lost.
-        positions: The position of each member in its configuration, by name. Release 0.5.0 sends
-            none.
+        positions: The position of each member in its configuration, by name.
         stores: The store ID of each member, by name. It is "" if no store has connected yet.
         voter_count: The number of voters.
         active_voters: The voters that are accepting entries, including the leader.

@@ -29,7 +29,7 @@ from enum import StrEnum
 
 import msgspec
 
-from lock_manager.core.locks.commands import RULES_VERSION, SESSION_RULES
+from lock_manager.core.locks.commands import GRANT_COUNT_RULES, RULES_VERSION
 from lock_manager.core.raft import Configuration, Member
 
 PROTOCOL_VERSION = 1
@@ -64,8 +64,7 @@ class Hello(msgspec.Struct, array_like=True, kw_only=True):
     # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
-    # The newest rules version that the sender supports. A leader enables a version only if all
-    # members have announced it.
+    # The newest rules version that the sender supports.
     rules: int = RULES_VERSION
     # Whether the sender's log does not list its store as a voter.
     is_catching_up: bool = False
@@ -88,7 +87,6 @@ class PeerRegistry:
 
     Attributes:
         fallback_addresses: The latest `fallback_raft_addr` of each peer, by position.
-        required_rules: The rules version that the applied log needs. Peers must support it.
     """
 
     def __init__(
@@ -104,7 +102,6 @@ class PeerRegistry:
         # The latest handshake of each peer since its recorded address last changed.
         self._handshakes: dict[int, Hello] = {}
         self.fallback_addresses: dict[int, str] = {}
-        self.required_rules = 0
 
     @property
     def is_catching_up(self) -> bool:
@@ -152,7 +149,7 @@ class PeerRegistry:
                 f"the peer uses protocol version {hello.protocol}, but this node uses "
                 f"{PROTOCOL_VERSION}"
             )
-        if hello.rules < max(SESSION_RULES, self.required_rules):
+        if hello.rules < GRANT_COUNT_RULES:
             return (
                 f"node {hello.node_id!r} runs a release that cannot read this cluster's log: "
                 "upgrade the node"

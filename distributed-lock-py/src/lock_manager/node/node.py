@@ -38,6 +38,7 @@ from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.raft_view import RaftObserver
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import (
+    GRANT_COUNT_RULES,
     RULES_VERSION,
     Batch,
     Command,
@@ -171,7 +172,6 @@ class LockNode:
         self._state = AppliedState(self._core, self._now_ms)
         self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
         self._started_term = 0  # The last term in which this node was the leader.
-        self._enabled_term = 0  # The last term in which this node submitted `EnableGrantCounts`.
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
         self._flushes = FlushScheduler(self._loop, lambda: self._flush(is_scheduled=True))
         self._timer: asyncio.TimerHandle | None = None
@@ -326,7 +326,6 @@ class LockNode:
         The handshake may reveal the peer's address, so the connections are updated.
         """
         self._update_lifecycle()
-        self.registry.required_rules = self._state.machine.required_rules
         rejection = self.data_directory.check_peer(hello.node_id)
         rejection = rejection or self.registry.validate(hello)
         self._update_connections()
@@ -515,9 +514,6 @@ class LockNode:
             return
         if self._started_term != self._core.term:
             self._start_term()
-        if self._state.machine.required_rules < RULES_VERSION and self._may_enable_rules():
-            self._enabled_term = self._core.term
-            self._proposals.submit(EnableGrantCounts(), None)
         cluster_ms = self._state.clock.observe(self._now_ms())
         self._core.advance_stamp(cluster_ms)
         while self._proposals.has_unproposed and self._may_propose():
@@ -527,14 +523,6 @@ class LockNode:
         due_ms = self._empty_batch_due_ms()
         if due_ms is not None and cluster_ms >= due_ms:
             self._propose_batch([], cluster_ms)
-
-    def _may_enable_rules(self) -> bool:
-        """Return whether all members support the newest rules, unless this term enables them."""
-        return self._enabled_term != self._core.term and all(
-            self.links.supports_rules(peer.node_id, RULES_VERSION)
-            for peer in self._core.configuration.members
-            if peer.node_id != self._config.position
-        )
 
     def _propose_empty_batch(self) -> None:
         self._propose()  # `LeaderStarted` must be the first command of a term.
@@ -562,6 +550,8 @@ class LockNode:
         token_floor = max(self.admin.token_floor, self.data_directory.token_floor())
         if token_floor > self._state.machine.table.last_token:
             self._proposals.put_back([PendingRequest(RaiseTokens(token_floor), None)])
+        if self._state.machine.required_rules < GRANT_COUNT_RULES:
+            self._proposals.submit(EnableGrantCounts(), None)
 
     def _empty_batch_due_ms(self) -> int | None:
         """Return the cluster time at which an empty batch is needed to advance time.

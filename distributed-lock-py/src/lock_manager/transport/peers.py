@@ -162,12 +162,6 @@ class PeerTransport:
         """The positions of the peers whose outgoing link is up."""
         return frozenset(self._links.outgoing)
 
-    def supports_rules(self, position: int, rules: int) -> bool:
-        """Return whether the peer is connected, and has announced at least this rules version."""
-        return (
-            link := self._links.outgoing.get(position)
-        ) is not None and link.hello.rules >= rules
-
     @property
     def failures(self) -> dict[int, LinkFailure]:
         """The reason for each missing outgoing link to a member."""

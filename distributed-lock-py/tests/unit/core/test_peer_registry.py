@@ -61,9 +61,6 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
 def test_peer_that_cannot_read_the_log_is_rejected() -> None:
     registry = PeerRegistry(hello(1), {}, lambda _: None)
     registry.update_configuration(MEMBERS)
-    assert "upgrade the node" in (registry.validate(hello(2, rules=RULES_VERSION - 2)) or "")
-    assert registry.validate(hello(2, rules=RULES_VERSION - 1)) is None
-    registry.required_rules = RULES_VERSION
     assert "upgrade the node" in (registry.validate(hello(2, rules=RULES_VERSION - 1)) or "")
     assert registry.validate(hello(2, rules=RULES_VERSION + 1)) is None
 

@@ -38,7 +38,7 @@ GROWING_BACKLOG = "There are more arrivals than acks"
 
 
 def holder_of(item: Leased) -> str | None:
-    """Return the name of a lease's consumer. Nodes of 0.6.0 do not pass it on."""
+    """Return the name of a lease's consumer, if it has one."""
     return (item.ticket.name or None) if item.ticket is not None else None
 
 

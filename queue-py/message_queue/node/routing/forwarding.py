@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from message_queue.api.responses import error_response, unknown_outcome
+from message_queue.api.responses import unknown_outcome
 from message_queue.core.ids import tag_lsn, untag_lsn
 from message_queue.core.operations import (
     RESUME_ORDER,
@@ -28,8 +28,6 @@ from message_queue.core.operations import (
     Nack,
     NodeMessage,
     Operation,
-    PurgeMessage,
-    RedriveMessage,
     Response,
     ResponseCallback,
     Revoke,
@@ -49,9 +47,6 @@ NO_RESPONSE = unknown_outcome("No answer from the owner")
 
 _TYPES_WITH_LSNS: Final = frozenset({Settle, SettleRuns, Nack, Extend})
 _NO_TICKET: Final = Ticket()
-_PEER_TOO_OLD: Final = error_response(
-    409, "Not supported by an older node", detail="Upgrade all nodes, and repeat the request"
-)
 
 Send = Callable[[int, NodeMessage], bool]
 """Queues a message for a peer. Returns False if the connection is down or its buffer is full."""
@@ -62,20 +57,12 @@ class ForwardSender:
 
     Args:
         send: Queues a message for a peer.
-        is_older: Returns whether a peer uses a protocol older than a version.
         revoke: Starts an operation that releases lost deliveries.
         identity: A text that differs for every node and every start.
     """
 
-    def __init__(
-        self,
-        send: Send,
-        is_older: Callable[[int, int], bool],
-        revoke: Callable[[Revoke], None],
-        identity: str,
-    ) -> None:
+    def __init__(self, send: Send, revoke: Callable[[Revoke], None], identity: str) -> None:
         self._send = send
-        self._is_older = is_older
         self._revoke = revoke
         self._loop = asyncio.get_running_loop()
         self._number = 0
@@ -110,9 +97,6 @@ class ForwardSender:
                 wire_operation = operation = replace(operation, ticket=ticket)
         elif type(operation) in _TYPES_WITH_LSNS:
             wire_operation, tags = _split_tags(operation)
-        elif type(operation) in (RedriveMessage, PurgeMessage) and self._is_older(position, 4):
-            done(_PEER_TOO_OLD)  # These operations were added in protocol version 4.
-            return None
         forward = Forward(number, wire_operation, order, tags, relay, relayed_for)
         if is_full := len(self._waiting) >= MAX_FORWARDS:
             log_limit(f"delayed a request: {MAX_FORWARDS} forwarded requests are in flight")

@@ -67,9 +67,6 @@ class SimTransport:
     def is_restarting(self, _position: int) -> bool:
         return False
 
-    def is_older(self, _position: int, _version: int) -> bool:
-        return False
-
     def describe_rejection(self) -> None:
         """Return None, because these links have no handshake."""
 

@@ -202,9 +202,7 @@ class EnableGrantCounts(EnableSessions, frozen=True, tag=16):
     """A command that permanently switches to `GRANT_COUNT_RULES`, which include sessions.
 
     Each hold then counts the requests that were granted it, and `Withdraw` undoes only one of them.
-    Release 0.5.0 cannot read this command, so the leader waits until all members are upgraded.
-
-    A node that has applied this command rejects peers of that release.
+    A new leader proposes it unless it has been applied. Peers that cannot read it are rejected.
     """
 
 

@@ -113,9 +113,6 @@ class LockMachine:
         self.lost_holds: deque[tuple[int, str, str]] = deque()
         self.data_loss: DataLoss | None = None  # Set for a while after a restore or a recovery.
         self.partial_backup_id = ""  # The backup that is partly loaded, if any.
-        # The highest rules version of any batch. A leader of release 0.5.0 reads it from snapshots,
-        # and assumes that the members that are down support it.
-        self.supported_rules = BASE_RULES_VERSION
         # The rules version that a node needs to read the log and the snapshots.
         self.required_rules = BASE_RULES_VERSION
         self._outcomes = Outcomes([], [], [])
@@ -165,7 +162,6 @@ class LockMachine:
         self._outcomes = outcomes = Outcomes([], [], [])
         self._lock_delay_ms = batch.lock_delay_ms
         self._rules_version = batch.rules
-        self.supported_rules = max(self.supported_rules, batch.rules)
         if batch.commands and type(batch.commands[0]) is RaiseTokens:
             # Advancing the time may grant locks to waiters, whose tokens must be raised too.
             self.table.raise_tokens(batch.commands[0].token_floor)

@@ -85,7 +85,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     requests: list[memoryview]  # Each chunk is an encoded list of CacheRow.
     sweeps: list[tuple[int, int]]  # (time, epoch), as in LockMachine.sweeps.
     lost: list[tuple[int, str, str]]  # (expiry time, client, lock), as in LockMachine.lost_holds.
-    supported_rules: int = BASE_RULES_VERSION
+    supported_rules: int = BASE_RULES_VERSION  # Unused. It keeps the later fields in position.
     token_floor: int = 0
     partial_backup_id: str = ""
     data_loss: DataLoss | None = None
@@ -159,7 +159,7 @@ class SnapshotWriter:
             [],  # Filled in from _request_chunks.
             list(machine.sweeps),
             [row for row in machine.lost_holds if _is_current_loss(machine, row)],
-            machine.supported_rules,
+            BASE_RULES_VERSION,
             table.token_floor,
             machine.partial_backup_id,
             machine.data_loss and machine.data_loss.copy(),
@@ -252,7 +252,7 @@ class SnapshotReader:
         machine.applied_index = snapshot.applied_index
         machine.next_ticket, machine.epoch = snapshot.next_ticket, snapshot.epoch
         table.now_ms, table.last_token = snapshot.now_ms, snapshot.token
-        machine.required_rules, machine.supported_rules = snapshot.format, snapshot.supported_rules
+        machine.required_rules = snapshot.format
         table.token_floor = snapshot.token_floor
         machine.partial_backup_id = snapshot.partial_backup_id
         machine.data_loss = snapshot.data_loss
