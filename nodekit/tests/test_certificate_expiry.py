@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 import time
+from base64 import encodebytes
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,14 @@ def test_replaced_pin_causes_no_warning() -> None:
     own, old, new = dated_certificate(99), dated_certificate(-1), dated_certificate(99, name="b")
     assert warned([own], [old]) == ["The trusted certificate in --ca expired"]
     assert warned([own], [old, new]) == warned([own], [new, old]) == []
+
+
+def test_certificate_with_trust_settings_is_read() -> None:
+    pem = dated_certificate(99).pem
+    settings = bytes.fromhex("300c300a06082b06010505070301")  # openssl x509 -addtrust serverAuth
+    block = encodebytes(ssl.PEM_cert_to_DER_cert(pem.decode()) + settings)
+    trusted = b"-----BEGIN TRUSTED CERTIFICATE-----\n%b-----END TRUSTED CERTIFICATE-----\n" % block
+    assert read_validities(trusted + pem) == read_validities(pem) * 2
 
 
 def test_warning_appears_without_a_reload(tmp_path: Path, monkeypatch) -> None:

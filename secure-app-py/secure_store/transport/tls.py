@@ -243,13 +243,9 @@ def _load(config: TlsSettings) -> TlsState:
         own_hosts,
         config.trusted_hosts if authorities else _alternative_names(trusted),
         file_stamp,
-        list(map(_validity, _read_certificates(config.cert))),
-        list(map(_validity, trusted)),
+        list(map(read_validity, _read_certificates(config.cert))),
+        list(map(read_validity, trusted)),
     )
-
-
-def _validity(certificate: x509.Certificate) -> Validity:
-    return read_validity(certificate.public_bytes(serialization.Encoding.DER))
 
 
 def certificate_hosts(path: Path) -> tuple[str, ...]:
@@ -405,7 +401,10 @@ def certificate_problems(cert: Path, *pin_files: Sequence[Path], min_days: int =
     return [
         f"certificate {path}: {problem}"
         for path, each in certificates.items()
-        for problem in (_validity_problem(_validity(each), min_days), *_key_usage_problems(each))
+        for problem in (
+            _validity_problem(read_validity(each), min_days),
+            *_key_usage_problems(each),
+        )
         if problem
     ]
 
