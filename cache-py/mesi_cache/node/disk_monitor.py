@@ -153,12 +153,11 @@ class DiskMonitor:
         has_reports = any(item.disk for item in heartbeats.values())
         if view.has_backups and not (has_reports and replication.is_in_view):
             # This member is starting, is cut off, or has handed over its keys.
-            self._policy.suspend_eviction(now_ms())
+            usage.disk_eviction.suspend(now_ms())
         else:
             has_only_copies = bool(view.failed) and self._machine.settings.me in view.homes
             is_replaceable = view.has_backups and len(peers) >= majority and not has_only_copies
-            self._policy.update_eviction(now_ms(), own, peers, is_replaceable=is_replaceable)
-        usage.evicts_for_disk = self._policy.may_evict
+            usage.disk_eviction.update(now_ms(), own, peers, is_replaceable=is_replaceable)
 
     def _measure(self, *, needs_probe: bool, are_all_peers_slow: bool) -> DiskStatus:
         commit_log, agreement = self._memory.log, self._machine.replication.agreement

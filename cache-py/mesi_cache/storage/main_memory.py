@@ -257,7 +257,7 @@ class MainMemory:
         if usage is not None and usage.is_limited_by_disk:
             action = (
                 "values are evicted below --store_bytes"
-                if usage.evicts_for_disk
+                if usage.disk_eviction.may_evict
                 else "the other members will take over this node's keys"
             )
             full.append(f"the disk is nearly full: {action}")

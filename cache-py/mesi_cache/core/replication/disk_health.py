@@ -40,13 +40,10 @@ class DiskPolicy:
 
     Attributes:
         fault: Why this member is withdrawn, or None if it is not.
-        may_evict: Whether a nearly full disk makes this member evict values.
     """
 
     def __init__(self) -> None:
         self.fault: DiskFault | None = None
-        self.may_evict = False
-        self._replaceable_ms = -NEVER  # When the peers were last able to take over.
         self._change_at_ms = NEVER  # When `fault` changes, if the reports stay as they are.
         self._return_delay_ms = MIN_RETURN_DELAY_MS
         self._returned_ms = -NEVER  # The end of the latest withdrawal.
@@ -67,30 +64,42 @@ class DiskPolicy:
         ):
             self.fault, self._returned_ms = None, now_ms
 
-    def update_eviction(
-        self, now_ms: float, own: DiskStatus, peers: Sequence[DiskStatus], *, is_replaceable: bool
-    ) -> None:
-        """Decide whether a nearly full disk makes this member evict values.
-
-        `is_replaceable` is whether the view allows a handover now, regardless of the peers' space.
-        """
-        if not _have_room(own, peers):
-            self.may_evict = True
-        elif is_replaceable:
-            self.suspend_eviction(now_ms)
-        elif now_ms >= self._replaceable_ms + (FULL_GRACE_MS if own.is_full else RESTART_GRACE_MS):
-            self.may_evict = True
-
-    def suspend_eviction(self, now_ms: float) -> None:
-        """Clear `may_evict`, and restart the grace period."""
-        self.may_evict, self._replaceable_ms = False, now_ms
-
     def _has_lasted(self, now_ms: float, condition: bool, duration_ms: float) -> bool:
         self._change_at_ms = min(self._change_at_ms, now_ms + duration_ms) if condition else NEVER
         if now_ms < self._change_at_ms:
             return False
         self._change_at_ms = NEVER
         return True
+
+
+class EvictionPolicy:
+    """The decision whether a nearly full disk makes this member evict values.
+
+    Attributes:
+        may_evict: The decision. The limit of `--store_bytes` applies regardless of it.
+    """
+
+    def __init__(self) -> None:
+        self.may_evict = False
+        self._replaceable_ms = -NEVER  # When the peers were last able to take over.
+
+    def update(
+        self, now_ms: float, own: DiskStatus, peers: Sequence[DiskStatus], *, is_replaceable: bool
+    ) -> None:
+        """Decide from the reports of this member and of the running peers that are staying.
+
+        `is_replaceable` is whether the view allows a handover now, regardless of the peers' space.
+        """
+        if not _have_room(own, peers):
+            self.may_evict = True
+        elif is_replaceable:
+            self.suspend(now_ms)
+        elif now_ms >= self._replaceable_ms + (FULL_GRACE_MS if own.is_full else RESTART_GRACE_MS):
+            self.may_evict = True
+
+    def suspend(self, now_ms: float) -> None:
+        """Clear `may_evict`, and restart the grace period."""
+        self.may_evict, self._replaceable_ms = False, now_ms
 
 
 def _find_fault(own: DiskStatus, peers: Sequence[DiskStatus], majority: int) -> DiskFault | None:

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import islice
 
+from mesi_cache.core.replication.disk_health import EvictionPolicy
 from mesi_cache.storage.database.free_space import MARGIN, RESTART_MARGIN, DiskSpace
 from mesi_cache.storage.store import (
     RESERVED_PREFIX,
@@ -39,14 +40,14 @@ class StoreUsage:
             corrects this estimate, and it is infinite before the first.
         restart_disk_limit_bytes: The higher total that is allowed while a member restarts. Above
             it, the node hands over its keys if it can.
-        evicts_for_disk: Whether the disk limits apply. It is a copy of `DiskPolicy.may_evict`.
+        disk_eviction: The decision whether the disk limits apply. `DiskMonitor` updates it.
         is_sorted: False if a key may be out of order because it was restored or copied.
     """
 
     def __init__(self, limit_bytes: int, sizes: Iterable[SizeChange]) -> None:
         self.limit_bytes = limit_bytes
         self.disk_limit_bytes = self.restart_disk_limit_bytes = float("inf")
-        self.evicts_for_disk = False
+        self.disk_eviction = EvictionPolicy()
         self.total_bytes = 0
         self.is_sorted = True
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
@@ -63,7 +64,7 @@ class StoreUsage:
 
     def excess_over(self, limit_bytes: float, disk_limit_bytes: float) -> float:
         """Return the amount by which the stored data exceeds the given limits."""
-        if self.evicts_for_disk:
+        if self.disk_eviction.may_evict:
             limit_bytes = min(limit_bytes, disk_limit_bytes)
         return self.total_bytes - limit_bytes
 

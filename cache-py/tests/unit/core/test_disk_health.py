@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from mesi_cache.core.membership.members import initial_members
-from mesi_cache.core.replication.disk_health import DiskFault, DiskPolicy
+from mesi_cache.core.replication.disk_health import DiskFault, DiskPolicy, EvictionPolicy
 from mesi_cache.core.replication.leases import MemberLeases
 from mesi_cache.core.replication.messages import CopyStage, DiskStatus, Heartbeat, Withdrawal
 from mesi_cache.core.replication.planner import plan_view
@@ -69,13 +69,13 @@ def test_member_does_not_return_to_a_disk_that_its_keys_would_fill() -> None:
 
 @pytest.mark.parametrize(("own", "grace_ms"), [(HEALTHY, 300_000), (FULL, 2_000)])
 def test_eviction_waits_for_a_missing_peer(own: DiskStatus, grace_ms: int) -> None:
-    policy = DiskPolicy()
-    policy.update_eviction(0, own, [HEALTHY, FULL], is_replaceable=True)
+    policy = EvictionPolicy()
+    policy.update(0, own, [HEALTHY, FULL], is_replaceable=True)
     assert policy.may_evict
-    policy.update_eviction(0, own, [HEALTHY, HEALTHY], is_replaceable=True)
-    policy.update_eviction(grace_ms - 1, own, [HEALTHY], is_replaceable=False)
+    policy.update(0, own, [HEALTHY, HEALTHY], is_replaceable=True)
+    policy.update(grace_ms - 1, own, [HEALTHY], is_replaceable=False)
     assert not policy.may_evict
-    policy.update_eviction(grace_ms, own, [HEALTHY], is_replaceable=False)
+    policy.update(grace_ms, own, [HEALTHY], is_replaceable=False)
     assert policy.may_evict
 
 
