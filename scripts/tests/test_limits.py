@@ -8,7 +8,6 @@ ignores all other words. It converts sizes to bytes and durations to millisecond
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import re
 from fractions import Fraction
 from importlib import import_module
@@ -73,12 +72,6 @@ class Package:
         assert isinstance(bound, int)
         return bound
 
-    def literal(self, module: str, pattern: str) -> Fraction:
-        """Return a number that has no name in the code. The group of `pattern` must match it."""
-        matches = re.findall(pattern, inspect.getsource(import_module(f"{self._name}.{module}")))
-        assert len(matches) == 1, f"{pattern} must match once in {self._name}.{module}"
-        return Fraction(matches[0].replace(" // ", "/"))
-
 
 def same(*values: Any) -> Any:
     """Return the value of several limits for which a row gives one number."""
@@ -97,7 +90,7 @@ def usable_descriptor_share() -> Fraction:
 
 def common_limits() -> Limits:
     share = usable_descriptor_share()
-    store_share = share * store.literal("server", r'"secure-store", max_descriptors \* (.*)\)')
+    store_share = share * (1 - Fraction(1, store("server.HANDSHAKE_DESCRIPTORS_DIVISOR")))
     stall_s = same(
         kit("http.server.BODY_TIMEOUT_S"),
         kit("http.application.BODY_TIMEOUT_S"),
@@ -228,7 +221,7 @@ def cache_limits() -> Limits:
             "idempotency": [
                 idempotency_keys,
                 cache("node.client_calls.CLAIM_TTL_MS"),
-                idempotency_keys * cache.literal("core.machine", r"MAX_ENTRIES \* \((\d+) if"),
+                idempotency_keys * cache("core.directory.idempotency.BACKUP_FACTOR"),
             ],
             "write sessions": [
                 cache("core.directory.write_sessions.MAX_SESSIONS"),
@@ -258,7 +251,7 @@ def store_limits() -> Limits:
     page_queries = ("ListQuery", "TokensQuery", "AuditQuery")
     responses = store("core.keyspace.idempotency.MAX_CACHED_RESPONSES")
     responses_per_s = responses * SECOND_MS // store("api.keys.operations.IDEMPOTENCY_TTL_MS")
-    relay_divisor = store.literal("witness.server", r"raise_descriptor_limit\(\) // (\d+)")
+    relay_divisor = store("witness.server.CONNECTIONS_DIVISOR")
     return {
         "Secrets and transactions": {
             "prefix": [
@@ -282,7 +275,7 @@ def store_limits() -> Limits:
                 store("node.key_reader.MAX_SCANNED_KEYS"),
                 store("node.audit_access.MAX_SEARCHED_ENTRIES"),
             ],
-            "Idempotency-Key": [store.literal("api.keys.operations", r"0 < len\(key\) <= (\d+)")],
+            "Idempotency-Key": [store("api.keys.operations.MAX_IDEMPOTENCY_KEY_CHARACTERS")],
         },
         "The number of tokens": {
             "AppRole": [store(f"{quotas}.MAX_TOKENS_PER_LOGIN_ROLE")],
@@ -301,7 +294,7 @@ def store_limits() -> Limits:
             ],
             "name": [
                 same(
-                    store.literal("core.access.policy", r"len\(role\) <= (\d+)"),
+                    store("core.access.policy.MAX_ROLE_CHARACTERS"),
                     store.bound("api.schemas.TokenName"),
                 )
             ],

@@ -81,6 +81,7 @@ log = logging.getLogger(__name__)
 
 SHUTDOWN_TIMEOUT_S = 4.5
 DRAIN_TIMEOUT_S = 2.0
+HANDSHAKE_DESCRIPTORS_DIVISOR = 5  # This part of the descriptors is for unfinished TLS handshakes.
 
 
 def main(argv: Sequence[str]) -> int:
@@ -313,15 +314,17 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
         action="peer/stream",
         streams=True,
     )
-    # Reserve a fifth of the file descriptors for unfinished TLS handshakes.
     max_descriptors = process.raise_descriptor_limit()
-    http_server = HttpServer("secure-store", max_descriptors * 4 // 5)
+    http_server = HttpServer(
+        "secure-store",
+        max_descriptors * (HANDSHAKE_DESCRIPTORS_DIVISOR - 1) // HANDSHAKE_DESCRIPTORS_DIVISOR,
+    )
     demo_route = demo_tokens_route(DEMO_TOKENS if config.demo_tokens else {})
     http_server.serve(SecureApi(node, config, [peer_route, demo_route, *vault.ROUTES]))
     listener = Listener(
         lambda: node.tls.current.server,
         links.on_handshake_failed,
-        min(MAX_PENDING_HANDSHAKES, max_descriptors // 5),
+        min(MAX_PENDING_HANDSHAKES, max_descriptors // HANDSHAKE_DESCRIPTORS_DIVISOR),
     )
     await http_server.listen(listening_socket, None, listener.accept)
     process.tune_garbage_collector()

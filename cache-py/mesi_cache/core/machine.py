@@ -27,7 +27,12 @@ from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE, CacheController
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.directory.controller import Directory
-from mesi_cache.core.directory.idempotency import MAX_ENTRIES, IdempotencyRow, IdempotencyTable
+from mesi_cache.core.directory.idempotency import (
+    BACKUP_FACTOR,
+    MAX_ENTRIES,
+    IdempotencyRow,
+    IdempotencyTable,
+)
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.join_backups import JoinBackups
@@ -190,8 +195,7 @@ class Machine:
         directory.backup_block_reason = (
             replication.follower_block_reason if is_replicating else None
         )
-        # A backup records the idempotency keys of other homes in addition to its own.
-        directory.idempotency.max_entries = MAX_ENTRIES * (2 if is_replicating else 1)
+        directory.idempotency.max_entries = MAX_ENTRIES * (BACKUP_FACTOR if is_replicating else 1)
 
     def _other_members(self, members: Members) -> list[str]:
         """Return the members that may hold copies granted by this home or by a lost one."""

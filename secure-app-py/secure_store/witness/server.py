@@ -73,6 +73,10 @@ from secure_store.witness.relay import Relay
 
 log = logging.getLogger(__name__)
 
+# The HTTP server and unfinished handshakes get a quarter of the descriptors each. The relay gets
+# the other half, and needs two for each connection.
+CONNECTIONS_DIVISOR = 4
+
 DRAIN_TIMEOUT_S = 0.5
 PROBE_INTERVAL_S = 5.0
 PROBE_TIMEOUT_S = 30.0
@@ -267,9 +271,7 @@ async def serve(
         data_dir = open_data_dir(config.data_dir, Identity("secure_store_witness", "witness"))
     locks.callback(data_dir.close)
     stop = process.create_stop_event()
-    # The HTTP server and unfinished handshakes get a quarter of the descriptors each. The relay
-    # gets the other half, and needs two for each connection.
-    max_connections = process.raise_descriptor_limit() // 4
+    max_connections = process.raise_descriptor_limit() // CONNECTIONS_DIVISOR
     relay = Relay(dict(config.nodes), max_connections)
     server = WitnessServer(lifecycle, tls, relay, stop.set, data_dir.has_moved)
     lifecycle.open(OpenWitnessFacts(lifecycle, data_dir.has_moved))

@@ -25,6 +25,7 @@ from mesi_cache.core.records import IdempotencyKey, Outcome
 
 RETENTION_MS = 3_660_000  # One minute longer than the key's claim (`CLAIM_TTL_MS`).
 MAX_ENTRIES = 100_000
+BACKUP_FACTOR = 2  # A backup records the keys of other homes in addition to its own.
 REUSED = Outcome("reused", 0)
 FULL = Outcome("full", 0)
 

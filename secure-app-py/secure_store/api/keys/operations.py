@@ -73,6 +73,7 @@ from secure_store.vendor.nodekit.system.offload import run_offloaded
 T = TypeVar("T")
 
 IDEMPOTENCY_TTL_MS = 24 * 3_600_000
+MAX_IDEMPOTENCY_KEY_CHARACTERS = 128
 MAX_WRITE_ATTEMPTS = 16
 
 _VALUE_TEMPLATE = b'{"key":%s,"value":%s}'
@@ -298,8 +299,15 @@ async def retry_conditional_write(attempt: Callable[[], Awaitable[T]], contentio
 
 def _read_idempotency_key(context: RequestContext) -> str | None:
     key = context.headers.get("Idempotency-Key")
-    if key is not None and not (0 < len(key) <= 128 and key.isascii() and key.isprintable()):
-        raise ApiError(400, "Invalid field", field="Idempotency-Key", detail="1 to 128 characters")
+    if key is not None and not (
+        0 < len(key) <= MAX_IDEMPOTENCY_KEY_CHARACTERS and key.isascii() and key.isprintable()
+    ):
+        raise ApiError(
+            400,
+            "Invalid field",
+            field="Idempotency-Key",
+            detail=f"1 to {MAX_IDEMPOTENCY_KEY_CHARACTERS} characters",
+        )
     return key
 
 

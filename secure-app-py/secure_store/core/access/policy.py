@@ -34,6 +34,7 @@ VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin", 
 
 MAX_KEY_BYTES = 256
 MAX_RULES = 256
+MAX_ROLE_CHARACTERS = 64
 MAX_COMPILED_ROLE_SETS = 1024
 MAX_CACHED_DECISIONS = 8_192  # The cache is cleared whenever a policy changes.
 
@@ -327,10 +328,12 @@ def check_role_name(role: str) -> None:
     A name starts with a letter and has up to 64 characters from `a-z 0-9 . _ -`. Uppercase is
     excluded so that two roles cannot differ only in case.
     """
-    has_valid_start_and_length = 0 < len(role) <= 64 and "a" <= role[0] <= "z"
+    has_valid_start_and_length = 0 < len(role) <= MAX_ROLE_CHARACTERS and "a" <= role[0] <= "z"
     has_valid_characters = all("a" <= c <= "z" or "0" <= c <= "9" or c in "._-" for c in role)
     if not (has_valid_start_and_length and has_valid_characters):
-        raise PolicyError("role must be 1 to 64 of a-z 0-9 . _ - and start with a letter")
+        raise PolicyError(
+            f"role must be 1 to {MAX_ROLE_CHARACTERS} of a-z 0-9 . _ - and start with a letter"
+        )
 
 
 def check_rules(rules: tuple[Rule, ...]) -> None:
