@@ -30,14 +30,18 @@ from mesi_cache.core.replication.messages import (
 CLIENTS = "(clients)"
 
 
-class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: request a copy for reading."""
+class _RequestHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first fields of a request for a line, and of its response."""
 
     key: str
     request_id: int
 
 
-class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class GetS(_RequestHeader, frozen=True, array_like=True, tag=True):
+    """Cache to home: request a copy for reading."""
+
+
+class GetM(_RequestHeader, frozen=True, array_like=True, tag=True):
     """Cache to home: apply an operation and grant ownership.
 
     The home evaluates the operation inside the transaction. The operation is therefore applied
@@ -51,8 +55,6 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     cannot starve each other, and a failed compare-and-set invalidates no sharer.
     """
 
-    key: str
-    request_id: int
     epoch: int
     operation_id: int
     floor: int  # The sender is no longer waiting for any operation below this ID.
@@ -61,11 +63,9 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     write_id: WriteId | None = None
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Grant(_RequestHeader, frozen=True, array_like=True, tag=True):
     """Home to cache: the response to a GetS or GetM. State I means that no copy is granted."""
 
-    key: str
-    request_id: int
     sequence: int
     state: Literal["S", "E", "M", "I"]
     value: bytes | None
@@ -76,65 +76,56 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
     outcome: Outcome | None = None  # Set if the request was a GetM.
 
 
-class NoData(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class NoData(_RequestHeader, frozen=True, array_like=True, tag=True):
     """Home to cache: main memory failed, and the request was discarded."""
 
-    key: str
-    request_id: int
     reason: str
 
 
-class Inv(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to sharer: drop any copy that was granted before `sequence`."""
+class _DecisionHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first fields of each message that refers to one of the home's decisions about a line."""
 
     key: str
     sequence: int
+
+
+class Inv(_DecisionHeader, frozen=True, array_like=True, tag=True):
+    """Home to sharer: drop any copy that was granted before `sequence`."""
+
     caused_by: str  # The writer's node ID, for logging. Empty after a lease expiry.
 
 
-class InvAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class InvAck(_DecisionHeader, frozen=True, array_like=True, tag=True):
     """Sharer to home: no copy granted before `sequence` is held or will be installed."""
 
-    key: str
-    sequence: int
 
-
-class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Fetch(_DecisionHeader, frozen=True, array_like=True, tag=True):
     """Home to owner: give up ownership. If `keep` is true, the owner may keep a shared copy.
 
     The owner does not send the value back, because the home has logged every acknowledged write.
     """
 
-    key: str
-    sequence: int
     keep: bool
     caused_by: str
 
 
-class FetchAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class FetchAck(_DecisionHeader, frozen=True, array_like=True, tag=True):
     """Owner to home: ownership is released. If `kept`, a shared copy remains under `sequence`."""
 
-    key: str
-    sequence: int
     kept: bool
 
 
-class Put(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Put(_DecisionHeader, frozen=True, array_like=True, tag=True):
     """Cache to home: the copy granted under `sequence` was evicted (PutM, PutE or PutS)."""
 
-    key: str
-    sequence: int
     state: Literal["M", "E", "S"]
 
 
-class PutAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class PutAck(_DecisionHeader, frozen=True, array_like=True, tag=True):
     """Home to cache: the `Put` for `sequence` has been processed."""
 
-    key: str
-    sequence: int
 
-
-class OwnerWrite(msgspec.Struct, frozen=True, array_like=True, tag="Backup"):
+class OwnerWrite(_DecisionHeader, frozen=True, array_like=True, tag="Backup"):
     """Owner to home: log this write to the line that was granted under `sequence`.
 
     The home accepts these writes only in version order and only under the current grant. They cost
@@ -142,8 +133,6 @@ class OwnerWrite(msgspec.Struct, frozen=True, array_like=True, tag="Backup"):
     and owners do not have to register with a restarted home.
     """
 
-    key: str
-    sequence: int
     operation_id: int
     floor: int
     value: bytes | None  # None for a delete.
@@ -153,24 +142,20 @@ class OwnerWrite(msgspec.Struct, frozen=True, array_like=True, tag="Backup"):
     write_id: WriteId | None = None
 
 
-class OwnerWriteAck(msgspec.Struct, frozen=True, array_like=True, tag="BackupAck"):
+class OwnerWriteAck(_DecisionHeader, frozen=True, array_like=True, tag="BackupAck"):
     """Home to owner: the write has been logged. A duplicate gets the original outcome."""
 
-    key: str
-    sequence: int
     operation_id: int
     outcome: Outcome
 
 
-class OwnerWriteRefused(msgspec.Struct, frozen=True, array_like=True, tag="BackupRefused"):
+class OwnerWriteRefused(_DecisionHeader, frozen=True, array_like=True, tag="BackupRefused"):
     """Home to owner: the write was not logged and must be resubmitted as a GetM.
 
     Either the grant with this `sequence` has been revoked, or the home cannot log writes at the
     moment.
     """
 
-    key: str
-    sequence: int
     operation_id: int
 
 

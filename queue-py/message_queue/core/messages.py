@@ -278,21 +278,27 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=2):
     uncapped_ms: Count = 0
 
 
-class PreVote(Struct, frozen=True, array_like=True, tag=3):
+class _EpochHeader(Struct, frozen=True, array_like=True):
+    """The first fields of each message and record that concerns one epoch of a partition."""
+
+    partition: PartitionId
+    epoch: Count
+
+
+class PreVote(_EpochHeader, frozen=True, array_like=True, tag=3):
     """A request that asks whether a replica would grant a vote (Raft thesis, §9.6).
 
     Neither side stores anything, so a node that cannot win does not disrupt the current leader.
+    `epoch` is the highest epoch that the candidate knows.
     """
 
-    partition: PartitionId
-    epoch: Count  # The highest epoch that the candidate knows.
 
+class PreVoteReply(_EpochHeader, frozen=True, array_like=True, tag=4):
+    """The reply to a `PreVote`, which also reports the voter's epoch, status and latest seal.
 
-class PreVoteReply(Struct, frozen=True, array_like=True, tag=4):
-    """The reply to a `PreVote`, which also reports the voter's epoch, status and latest seal."""
+    `epoch` is echoed from the request.
+    """
 
-    partition: PartitionId
-    epoch: Count  # Echoed from the request.
     granted: bool
     current_epoch: Count
     status: ReplicaStatus
@@ -301,7 +307,7 @@ class PreVoteReply(Struct, frozen=True, array_like=True, tag=4):
     old_replicas: tuple[Position, ...] = ()
 
 
-class RequestVote(Struct, frozen=True, array_like=True, tag=5):
+class RequestVote(_EpochHeader, frozen=True, array_like=True, tag=5):
     """A request for a vote.
 
     A replica that votes reports its stored state and rejects all records of lower epochs from then
@@ -312,8 +318,6 @@ class RequestVote(Struct, frozen=True, array_like=True, tag=5):
     suffice.
     """
 
-    partition: PartitionId
-    epoch: Count
     ring: Count
     unanimous: bool
     # The candidate's latest heartbeat round. A vote also grants a lease, and a delayed heartbeat
@@ -322,14 +326,12 @@ class RequestVote(Struct, frozen=True, array_like=True, tag=5):
     leases_epoch: Count = 0  # The epoch of the candidate's consumer leases, or 0 if it has none.
 
 
-class Vote(Struct, frozen=True, array_like=True, tag=6):
+class Vote(_EpochHeader, frozen=True, array_like=True, tag=6):
     """A granted and durable vote, with the voter's stored state.
 
     This corresponds to DoViewChange in Viewstamped Replication.
     """
 
-    partition: PartitionId
-    epoch: Count
     status: ReplicaStatus
     summary: Summary
     withdrawn: Chunks = ()  # `PartitionState.withdrawn`.
@@ -338,11 +340,9 @@ class Vote(Struct, frozen=True, array_like=True, tag=6):
     leases: tuple[Count, bytes] | None = None
 
 
-class Refusal(Struct, frozen=True, array_like=True, tag=7):
+class Refusal(_EpochHeader, frozen=True, array_like=True, tag=7):
     """A rejection of a vote request, seal or append, due to a higher epoch or a lease."""
 
-    partition: PartitionId
-    epoch: Count
     current_epoch: Count
 
 
@@ -363,37 +363,31 @@ class Copies(Struct, frozen=True, array_like=True, tag=9):
     missing: Spans
 
 
-class Seal(Struct, frozen=True, array_like=True, tag=10):
+class Seal(_EpochHeader, frozen=True, array_like=True, tag=10):
     """The partition's state in `epoch`. Records of earlier epochs that it omits are void.
 
     A new leader sends it to all replicas, like StartView in Viewstamped Replication. It sends it
     again to a follower that falls too far behind, like InstallSnapshot in Raft.
     """
 
-    partition: PartitionId
-    epoch: Count
     ring: Count
     summary: Summary
 
 
 @final
-class Append(Struct, frozen=True, array_like=True, tag=11):
+class Append(_EpochHeader, frozen=True, array_like=True, tag=11):
     """Consecutive entries of one epoch, which a follower stores atomically."""
 
-    partition: PartitionId
-    epoch: Count
     entries: tuple[LogEntry, ...]
 
 
 @final
-class AppendReply(Struct, frozen=True, array_like=True, tag=12):
+class AppendReply(_EpochHeader, frozen=True, array_like=True, tag=12):
     """A confirmation that the seal of `epoch` and its records 1 to `upto` are durable.
 
     `gap` is set if later records have arrived, so the leader must resend the missing ones.
     """
 
-    partition: PartitionId
-    epoch: Count
     upto: Count
     gap: bool
 
@@ -414,27 +408,23 @@ class RecoveryReply(Struct, frozen=True, array_like=True, tag=14):
     status: ReplicaStatus
 
 
-class TransferLeadership(Struct, frozen=True, array_like=True, tag=15):
+class TransferLeadership(_EpochHeader, frozen=True, array_like=True, tag=15):
     """A notice that the leader has stopped serving `epoch` and has nothing in flight.
 
     Followers release their leases, and node `to` starts an election immediately.
     """
 
-    partition: PartitionId
-    epoch: Count
     to: Position
     leases: bytes  # See `ConsumerLeases`.
     target: tuple[Position, ...] = ()  # The successor's replicas. Empty means unchanged.
 
 
-class ConsumerLeases(Struct, frozen=True, array_like=True, tag=16):
+class ConsumerLeases(_EpochHeader, frozen=True, array_like=True, tag=16):
     """The consumers' current leases, shared so that a failover causes few redeliveries.
 
     They are never written to disk.
     """
 
-    partition: PartitionId
-    epoch: Count
     leases: bytes
 
 
@@ -445,11 +435,9 @@ class ReleaseRequest(Struct, frozen=True, array_like=True, tag=17):
     sealed: Count
 
 
-class Release(Struct, frozen=True, array_like=True, tag=18):
+class Release(_EpochHeader, frozen=True, array_like=True, tag=18):
     """Permission to drop a partition, because `replicas` now decide without the receiver."""
 
-    partition: PartitionId
-    epoch: Count
     ring: Count
     replicas: tuple[Position, ...]
 
@@ -496,11 +484,9 @@ class Frame(Struct, frozen=True, array_like=True):
 
 
 @final
-class AppendRecord(Struct, frozen=True, array_like=True, tag=1):
+class AppendRecord(_EpochHeader, frozen=True, array_like=True, tag=1):
     """Entries of one epoch. They share one checksummed frame, so the batch is atomic on disk."""
 
-    partition: PartitionId
-    epoch: Count
     entries: tuple[LogEntry, ...]
 
 
@@ -512,27 +498,23 @@ class CopyRecord(Struct, frozen=True, array_like=True, tag=2):
     copies: tuple[Copy, ...]
 
 
-class EpochRecord(Struct, frozen=True, array_like=True, tag=3):
+class EpochRecord(_EpochHeader, frozen=True, array_like=True, tag=3):
     """A promise to reject earlier epochs. One number serves as both Raft's term and its vote.
 
     `elected` is set if a majority has already elected this epoch's leader. That proves that the
     partition exists, so a node without data must not bootstrap it.
     """
 
-    partition: PartitionId
-    epoch: Count
     ring: Count
     elected: bool = False
 
 
-class SealRecord(Struct, frozen=True, array_like=True, tag=4):
+class SealRecord(_EpochHeader, frozen=True, array_like=True, tag=4):
     """A record that replaces the partition's state with `summary`.
 
     Records that were already stored in `epoch` itself are kept.
     """
 
-    partition: PartitionId
-    epoch: Count
     ring: Count
     summary: Summary
 
@@ -574,11 +556,9 @@ class CheckpointRecord(Struct, frozen=True, array_like=True, tag=7):
     withdrawn: Chunks = ()  # `PartitionState.withdrawn`. Earlier releases omit it.
 
 
-class ReleaseRecord(Struct, frozen=True, array_like=True, tag=8):
+class ReleaseRecord(_EpochHeader, frozen=True, array_like=True, tag=8):
     """A record that this node dropped the partition, with the replicas that hold it now."""
 
-    partition: PartitionId
-    epoch: Count
     ring: Count
     replicas: tuple[Position, ...]
 

@@ -168,18 +168,23 @@ class ReadRequest(Struct, frozen=True):
     """The other puts that the peer has requested, which this node does not hold."""
 
 
-class Committed(Struct, frozen=True):
+class _EpochNotice(Struct, frozen=True):
+    """The first fields of each notice about one epoch of a partition."""
+
+    partition: int
+    epoch: int
+
+
+class Committed(_EpochNotice, frozen=True):
     """A notice that records 1 to `upto` of an epoch are durable on a majority.
 
     The node can now respond to their clients and deliver their messages.
     """
 
-    partition: int
-    epoch: int
     upto: int
 
 
-class LeadershipAcquired(Struct, frozen=True):
+class LeadershipAcquired(_EpochNotice, frozen=True):
     """A notice that this node now leads a partition.
 
     The node must rebuild the delivery machine from the held puts and settings in `PartitionState`.
@@ -188,20 +193,16 @@ class LeadershipAcquired(Struct, frozen=True):
     `leases` is the last `ConsumerLeases` payload received from the previous leader, or empty.
     """
 
-    partition: int
-    epoch: int
     leases: bytes
 
 
-class LeadershipLost(Struct, frozen=True):
+class LeadershipLost(_EpochNotice, frozen=True):
     """A notice that this node no longer leads an epoch.
 
     Uncommitted proposals have an unknown outcome (`"definite": false`). If `clean` is set, no
     proposal was in flight.
     """
 
-    partition: int
-    epoch: int
     clean: bool
 
 
@@ -479,15 +480,13 @@ class DeferredReply(Struct, frozen=True, gc=False):
 
 
 @final
-class OwnWrite(Struct, frozen=True):
+class OwnWrite(_EpochNotice, frozen=True):
     """A local write that counts toward a majority once it is durable.
 
     `upto` is -1 for this node's own vote, 0 for its seal, and otherwise the last sequence number
     written.
     """
 
-    partition: int
-    epoch: int
     upto: int
 
 

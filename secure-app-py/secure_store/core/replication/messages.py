@@ -36,26 +36,27 @@ class Mode(Enum):
     STRICT = "strict"
 
 
-class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """Primary to replica: the first message, with the primary's identity and last log position."""
+class _Greeting(msgspec.Struct, frozen=True):
+    """The identity and the last log position with which each side opens a session."""
 
     node_id: Name
-    cluster_id: Name
+    cluster_id: Name  # Empty if the node has never joined a cluster.
     epoch: Seq
     last: Position
+
+
+class Hello(_Greeting, frozen=True, tag="hello"):
+    """Primary to replica: the first message, with the primary's identity and last log position."""
+
     mode: Mode
     in_step: bool  # Whether the primary acknowledges only writes that the replica has.
     url: Annotated[str, Meta(max_length=512)]  # The primary's own URL.
     epoch_start: Position | None = None  # See `DurableState`. Release 0.5.0 ignores and omits it.
 
 
-class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
+class Welcome(_Greeting, frozen=True, tag="welcome"):
     """Replica to primary: accepts a `Hello` and reports the replica's last durable position."""
 
-    node_id: Name
-    cluster_id: Name  # Empty if the node has never joined a cluster.
-    epoch: Seq
-    last: Position
     url: Annotated[str, Meta(max_length=512)]
     log_id: Name  # See `PairState.log_id`.
 

@@ -57,28 +57,30 @@ class Inquire(msgspec.Struct, frozen=True, tag="inquire"):
     sent_ms: int  # The sender's clock. The verdict returns it unchanged.
 
 
-class Renew(msgspec.Struct, frozen=True, tag="renew"):
-    """Primary to witness: requests a lease, and reports which replica may take over."""
+class _Request(msgspec.Struct, frozen=True):
+    """The fields with which a node identifies itself to the witness."""
 
     sent_ms: int
-    witness_id: Name  # The witness that the pair has agreed on, or "".
+    # The witness that the pair has agreed on, or "". Any other witness rejects a claim.
+    witness_id: Name
     cluster_id: Name
     epoch: Seq
     node_id: Name
-    revision: Seq  # The witness stores the report only if it is newer than its record.
+    # The number of a primary's latest report. The witness stores a report only if it is newer than
+    # its record, and the number also reveals a delayed claim.
+    revision: Seq
+
+
+class Renew(_Request, frozen=True, tag="renew"):
+    """Primary to witness: requests a lease, and reports which replica may take over."""
+
     replica_id: Name  # The replica that is in step, or "" to withdraw it.
     decided_seq: Seq  # The last decided record.
 
 
-class Claim(msgspec.Struct, frozen=True, tag="claim"):
+class Claim(_Request, frozen=True, tag="claim"):
     """Node to witness: requests to become the primary of the epoch after `epoch`."""
 
-    sent_ms: int
-    witness_id: Name  # The witness that the pair has agreed on. Any other rejects the claim.
-    cluster_id: Name
-    epoch: Seq
-    node_id: Name
-    revision: Seq  # From a primary: its latest report, which reveals a delayed claim.
     is_primary: bool  # The sender is the primary of `epoch`, and cannot reach its replica.
     handed_over: bool  # The primary of `epoch` has stopped serving in favor of the sender.
     last_seq: Seq  # The end of the sender's log.

@@ -103,16 +103,21 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
 # Messages
 
 
-class RequestVote(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=1):
+class _Header(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The fields with which every message starts."""
+
+    sender: NodeId
+    to: NodeId
+    term: Count
+
+
+class RequestVote(_Header, frozen=True, array_like=True, kw_only=True, tag=1):
     """A candidate's request for a vote (§5.2).
 
     A pre-vote is not binding, and its `term` is the proposed term rather than the sender's current
     one (thesis §9.6).
     """
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     last_index: Count
     last_term: Count
     pre_vote: bool = False
@@ -121,28 +126,22 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     transfer: bool = False
 
 
-class VoteReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=2):
+class VoteReply(_Header, frozen=True, array_like=True, kw_only=True, tag=2):
     """The reply to `RequestVote`.
 
     A granted pre-vote echoes the proposed term. Every other reply carries the voter's own term.
     """
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     granted: bool
     pre_vote: bool = False
 
 
-class AppendEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=3):
+class AppendEntries(_Header, frozen=True, array_like=True, kw_only=True, tag=3):
     """Log entries from the leader (§5.3).
 
     A message without entries serves as a heartbeat, a probe or a ReadIndex round.
     """
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     prev_index: Count
     prev_term: Count
     entries: tuple[LogEntry, ...] = ()
@@ -151,7 +150,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     stamp_ms: Count = 0  # The leader's lease clock. Raft only passes it on (guarantee 8).
 
 
-class AppendReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=4):
+class AppendReply(_Header, frozen=True, array_like=True, kw_only=True, tag=4):
     """The reply to `AppendEntries`.
 
     On success, the follower's log matches the leader's up to `match_index` and is durable.
@@ -161,9 +160,6 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     The hint lets the leader skip a whole term per round trip (end of §5.3).
     """
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     success: bool
     match_index: Count = 0
     prev_index: Count = 0
@@ -175,12 +171,9 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     is_disk_full: bool = False
 
 
-class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=5):
+class InstallSnapshot(_Header, frozen=True, array_like=True, kw_only=True, tag=5):
     """One chunk of a snapshot (§7)."""
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     index: Count
     index_term: Count
     configuration: Configuration
@@ -191,44 +184,31 @@ class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     stamp_ms: Count = 0
 
 
-class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=6):
+class SnapshotReply(_Header, frozen=True, array_like=True, kw_only=True, tag=6):
     """The reply to a snapshot chunk: the follower has the first `next_offset` bytes.
 
     Once the whole snapshot is durable, the follower sends an `AppendReply` instead.
     """
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     index: Count
     next_offset: Count
     read_round: Count = 0
 
 
-class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=7):
+class TimeoutNow(_Header, frozen=True, array_like=True, kw_only=True, tag=7):
     """An instruction to an up-to-date follower to start an election now (thesis §3.10)."""
 
-    sender: NodeId
-    to: NodeId
-    term: Count
 
-
-class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=8):
+class BootstrapStatus(_Header, frozen=True, array_like=True, kw_only=True, tag=8):
     """A node's report to the bootstrap coordinator. See the `bootstrap` module."""
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     member: Member  # The sender, including its store ID.
     payload: bytes = b""  # The first configuration, once it is durable on the sender.
 
 
-class BootstrapOffer(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=9):
+class BootstrapOffer(_Header, frozen=True, array_like=True, kw_only=True, tag=9):
     """The first configuration of a new cluster, sent by the bootstrap coordinator."""
 
-    sender: NodeId
-    to: NodeId
-    term: Count
     payload: bytes  # An encoded Configuration, which the receiver stores unchanged.
 
 
