@@ -92,7 +92,6 @@ def common_limits() -> Limits:
     share = usable_descriptor_share()
     store_share = share * (1 - Fraction(1, store("server.HANDSHAKE_DESCRIPTORS_DIVISOR")))
     stall_s = same(
-        kit("http.server.BODY_TIMEOUT_S"),
         kit("http.application.BODY_TIMEOUT_S"),
         kit("http.server.WRITE_TIMEOUT_S"),
     )

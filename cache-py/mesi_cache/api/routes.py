@@ -21,7 +21,7 @@ import msgspec
 
 from mesi_cache.api import compound, responses, schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
-from mesi_cache.api.schemas import check_key, convert, decode_json, queried_write_id
+from mesi_cache.api.schemas import check_key, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Delete, Operation, Write
@@ -39,6 +39,7 @@ from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
+from mesi_cache.vendor.nodekit.http.json_body import convert_query
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
 from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
 from mesi_cache.vendor.nodekit.observability.logs import PacedLog
@@ -213,7 +214,7 @@ class Handlers:
 
     async def write_bytes(self, request: Request) -> None:
         """Handle `PUT /bytes`."""
-        query = convert(request.query(), schemas.WriteBytesQuery)
+        query = convert_query(request.query(), schemas.WriteBytesQuery)
         key, operation = check_key(query.key), Write(wrap_bytes(request.body), query.ttl_ms or 0)
         idempotency_key = schemas.idempotency_key(request.headers)
         response = await self._service.change(shorten_key(key), operation, idempotency_key)
@@ -308,7 +309,7 @@ class Handlers:
             for parameter, value in request.query().items()
             if parameter in ("most", "after")
         }
-        params = convert(query, schemas.LinesQuery)
+        params = convert_query(query, schemas.LinesQuery)
         request.respond(await self._service.lines(params.most, params.after))
 
     async def directory(self, request: Request) -> None:
@@ -321,7 +322,7 @@ class Handlers:
 
     async def copies(self, request: Request) -> None:
         """Handle `GET /copies`."""
-        params = convert(request.query(), schemas.CopiesQuery)
+        params = convert_query(request.query(), schemas.CopiesQuery)
         request.respond(_encode(await self._service.copies(params.search, params.after)))
 
     def readyz(self, request: Request) -> None:
@@ -388,7 +389,7 @@ def _parse_read_target(target: str) -> tuple[str, str]:
     # A short key of safe characters needs no decoding or validation.
     if simple_read := _SIMPLE_READ.fullmatch(target):
         return simple_read[1], simple_read[1]
-    key = check_key(convert(parse_query(target), schemas.KeyQuery).key)
+    key = check_key(convert_query(parse_query(target), schemas.KeyQuery).key)
     return key, shorten_key(key)
 
 

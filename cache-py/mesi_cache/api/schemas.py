@@ -350,14 +350,6 @@ def decode_incr(body: bytes) -> KeyOperation:
     return check_key(incr.key), records.Incr(incr.by, incr.ttl_ms or 0)
 
 
-def convert(query: Mapping[str, str], struct: type[T]) -> T:
-    """Convert query parameters to `struct`, or raise a 400 `ApiError`."""
-    try:
-        return msgspec.convert(query, struct, strict=False)
-    except msgspec.ValidationError as e:
-        raise json_body.field_error(e) from None
-
-
 def idempotency_key(headers: Mapping[str, str]) -> str | None:
     """Return the Idempotency-Key header, or None. Raise a 400 `ApiError` if it is invalid."""
     if IDEMPOTENCY_KEY not in headers:

@@ -23,7 +23,6 @@ from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.deployment import init_command
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 TIMEOUT_S = 15.0  # Longer than a request takes with --classroom.
 
@@ -44,27 +43,24 @@ init_command.add_to(main, store_bytes="500000000")
 token_commands.add_to(main)
 
 
-def _common_options(command: F) -> F:
-    """Add --url, the authentication options and --json."""
-    return commands.url_option(main)(commands.auth_options(main)(commands.as_json(command)))
+_common_options = commands.combine_options(
+    commands.url_option(main), commands.auth_options(main), commands.as_json
+)
 
 
-def _write_arguments(command: F) -> F:
-    """Add the options and arguments of a command that writes a value."""
-    for decorate in (
-        click.argument("value", required=False),
-        click.argument("key"),
-        click.option(
-            "--file",
-            type=click.File("rb"),
-            help="Store the contents of this file as a binary value. Use - for standard input.",
-        ),
-        click.option(
-            "--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until the value expires."
-        ),
-    ):
-        command = decorate(command)
-    return _common_options(command)
+_write_arguments = commands.combine_options(
+    _common_options,
+    click.option(
+        "--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until the value expires."
+    ),
+    click.option(
+        "--file",
+        type=click.File("rb"),
+        help="Store the contents of this file as a binary value. Use - for standard input.",
+    ),
+    click.argument("key"),
+    click.argument("value", required=False),
+)
 
 
 def _read_value(value: str | None, file: BinaryIO | None, *, as_json: bool) -> Any:

@@ -26,11 +26,11 @@ from message_queue.api.access import Access, Scope
 from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
 from message_queue.core.delivery.diagnosis import GROWING_BACKLOG
+from message_queue.step_scheduler import CHUNK_SIZE
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
-CHUNK_SIZE = 100  # Queues examined per event loop iteration.
 MIN_RATE_INTERVAL_S = 1.0
 RATE_EXPIRY_S = 60.0
 MAX_STALLED = 3

@@ -50,7 +50,7 @@ _SETTLE_STATUSES = {
     421: "Wrong node (forward=false)",
     503: "No quorum",
 }
-_ROUTED_STATUSES = {
+ROUTED_STATUSES = {
     200: "OK",
     400: "Invalid request",
     421: "Wrong node (forward=false)",
@@ -83,7 +83,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
                 200: "Deduplicated",
                 429: "Queue or node is full",
                 507: "Disk full",
-                **_ROUTED_STATUSES,
+                **ROUTED_STATUSES,
             },
             description="Responds when a majority of the queue's replicas has synced the "
             "message to disk. After an error with `definite` set to false, the message may have "
@@ -101,7 +101,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             "receive",
             query=ConsumeQuery,
             response_types=(Delivery, Deliveries),
-            responses={204: "Nothing to deliver", **_ROUTED_STATUSES},
+            responses={204: "Nothing to deliver", **ROUTED_STATUSES},
             is_safe=False,
             description="Hides the next messages from other consumers until their lease ends. A "
             "message that is not acknowledged by then is delivered again. A response holds at "
@@ -183,7 +183,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             body=SettingsBody,
             query=RouteQuery,
             response_types=(Configured,),
-            responses=_ROUTED_STATUSES,
+            responses=ROUTED_STATUSES,
             description="Changes the given settings and keeps the others. A configured queue "
             "exists until it is deleted. A change that would form a cycle of dead-letter queues "
             "gets 400.\n\n"
@@ -204,7 +204,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             "admin",
             query=RouteQuery,
             response_types=(Purged,),
-            responses=_ROUTED_STATUSES,
+            responses=ROUTED_STATUSES,
             description="The queue's dead-letter queue and its subscriptions remain. A later "
             "message creates the queue again. The rules for purging a queue apply too.",
             path_params=_QUEUE_PARAMETER,
@@ -216,7 +216,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             "List messages without leasing them",
             query=PeekQuery,
             response_types=(PeekedMessages,),
-            responses=_ROUTED_STATUSES,
+            responses=ROUTED_STATUSES,
             description="Shows the messages in one state. This does not count as a delivery.",
             path_params=_QUEUE_PARAMETER,
         ),
@@ -228,7 +228,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             "admin",
             query=RouteQuery,
             response_types=(Purged,),
-            responses=_ROUTED_STATUSES,
+            responses=ROUTED_STATUSES,
             description="Also removes delayed and leased messages, and the copies that topics "
             "keep for the queue. Purging a large queue takes seconds. During that time, a "
             "consume may wait 1.5 seconds and return 204. After a 503, some messages may "
@@ -250,7 +250,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             responses={
                 404: "The queue has no such message",
                 409: "The message is in flight",
-                **_ROUTED_STATUSES,
+                **ROUTED_STATUSES,
             },
             description="For a dead letter, the queue in the path is the dead-letter queue.",
             path_params={
@@ -272,7 +272,7 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
                 404: "The queue has no dead letter with this `id`",
                 409: "A redrive is already in progress. With `id`, also if the message is in "
                 "flight",
-                **_ROUTED_STATUSES,
+                **ROUTED_STATUSES,
             },
             description="The queue in the path is either the source queue or the dead-letter "
             "queue itself. The attempts of the moved messages start from zero. If the status is "

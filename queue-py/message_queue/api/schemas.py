@@ -405,10 +405,7 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 
 def read_query(target: str, struct: type[T]) -> T:
     """Parse the query string of `target` into `struct`. Raise `ApiError` (400) if it is invalid."""
-    try:
-        return msgspec.convert(request.parse_query(target), struct, strict=False)
-    except msgspec.ValidationError as error:
-        raise json_body.field_error(error, struct) from None
+    return json_body.convert_query(request.parse_query(target), struct)
 
 
 def check_name(value: str, field: str) -> str:

@@ -15,6 +15,7 @@ from message_queue.api.response_schemas import (
     Topic,
     TopicList,
 )
+from message_queue.api.route_table import ROUTED_STATUSES
 from message_queue.api.schemas import (
     ONE_OR_MANY,
     NoQuery,
@@ -52,7 +53,6 @@ _subscription_decoder: msgspec.json.Decoder[SubscriptionBody | None] = msgspec.j
 )
 _TOPIC_PARAMETER = {"topic": 'The name of the topic. Example: "events"'}
 _SUBSCRIPTION_PARAMETERS = _TOPIC_PARAMETER | {"queue": 'The name of the queue. Example: "jobs"'}
-_STATUSES = {200: "OK", 400: "Invalid request", 421: "Wrong node (forward=false)", 503: "No quorum"}
 
 
 class TopicHandlers:
@@ -150,7 +150,7 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(Published,),
             responses={
-                **_STATUSES,
+                **ROUTED_STATUSES,
                 201: "Stored on a majority",
                 200: "Deduplicated",
                 404: "No such topic",
@@ -205,7 +205,7 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             "write",
             query=RouteQuery,
             response_types=(Topic,),
-            responses=_STATUSES,
+            responses=ROUTED_STATUSES,
             description="A topic without subscriptions accepts messages and discards them. "
             "Topics and queues have separate names.",
             path_params=_TOPIC_PARAMETER,
@@ -218,7 +218,7 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             "admin",
             query=RouteQuery,
             response_types=(DeletedTopic,),
-            responses=_STATUSES,
+            responses=ROUTED_STATUSES,
             description="Discards the messages that have not reached their queues yet. The "
             "queues remain.",
             path_params=_TOPIC_PARAMETER,
@@ -233,7 +233,7 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             body_is_optional=True,
             query=RouteQuery,
             response_types=(SubscriptionChange,),
-            responses={**_STATUSES, 409: "The topic has too many subscriptions"},
+            responses={**ROUTED_STATUSES, 409: "The topic has too many subscriptions"},
             description="The queue receives a copy of each later message that matches the "
             "filter. The topic and the queue are created if necessary. The queue then exists "
             "until it is deleted, even while it is empty. A topic can have 1,000 subscriptions.\n\n"
@@ -261,7 +261,7 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             "receive",
             query=RouteQuery,
             response_types=(SubscriptionChange,),
-            responses=_STATUSES,
+            responses=ROUTED_STATUSES,
             description="The queue keeps the messages that it has received. Repeating the "
             "request is safe.",
             path_params=_SUBSCRIPTION_PARAMETERS,

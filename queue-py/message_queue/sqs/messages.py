@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from message_queue.api.schemas import HeaderValue
 from message_queue.core.delivery.copies import GROUP_HEADER
 from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
 from message_queue.core.ids import message_uuid, parse_id, untag_lsn
@@ -58,7 +59,6 @@ _FIFO_NEEDS_ID: Final = (
 )
 _WRONG_QUEUE_TYPE: Final = "The request include parameter that is not valid for this queue type."
 _decode: Final = msgspec.json.Decoder().decode
-Scalar = str | int | float | bool | None
 
 
 class QueueOptions(Struct, frozen=True):
@@ -113,7 +113,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     size, delay_ms = len(body), options.delay_ms
     if params.DelaySeconds is not None:
         delay_ms = _resolve_delay_ms(params.DelaySeconds, options)
-    headers: dict[str, Scalar] = {}
+    headers: dict[str, HeaderValue] = {}
     attributes_md5: str | UnsetType = UNSET
     system_md5: str | UnsetType = UNSET
     if params.MessageAttributes:
@@ -158,7 +158,7 @@ def check_fifo(params: SendMessage, options: QueueOptions) -> None:
 
 
 def _fifo_ids(
-    params: SendMessage, body: bytes, options: QueueOptions, headers: dict[str, Scalar]
+    params: SendMessage, body: bytes, options: QueueOptions, headers: dict[str, HeaderValue]
 ) -> tuple[str, str]:
     """Return the group ID and the deduplication ID of a message for a FIFO queue.
 
@@ -215,7 +215,7 @@ def attributes_size(attributes: AttributeValues | None) -> int:
 
 
 def _add_attribute_headers(
-    attributes: AttributeValues, limit: int, headers: dict[str, Scalar]
+    attributes: AttributeValues, limit: int, headers: dict[str, HeaderValue]
 ) -> None:
     if len(attributes) > limit:
         raise invalid_parameter(
@@ -289,7 +289,7 @@ def _exact_int(text: str) -> int | None:
     return int(text)
 
 
-def _add_trace_header(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
+def _add_trace_header(attributes: AttributeValues, headers: dict[str, HeaderValue]) -> None:
     for name, value in attributes.items():
         if name != "AWSTraceHeader" or value.DataType != "String" or not value.StringValue:
             raise invalid_parameter(f"Message system attribute name '{name}' is invalid.")
@@ -423,7 +423,7 @@ def _attribute_json(value: AttributeValue) -> dict[str, str]:
 
 
 def _message_attributes(
-    headers: Mapping[str, Scalar], selection: AttributeSelection
+    headers: Mapping[str, HeaderValue], selection: AttributeSelection
 ) -> AttributeValues:
     """Convert the requested headers into SQS message attributes."""
     result: AttributeValues = {}

@@ -17,7 +17,6 @@ from secure_store.api.schemas import (
     PromoteBody,
     RotateBody,
     read_json,
-    read_query,
     validate,
     validate_key,
 )
@@ -34,6 +33,7 @@ from secure_store.core.access.policy import (
 from secure_store.core.keyspace.changes import PutPolicy
 from secure_store.core.keyspace.plan import AddOp, DeletePolicyOp, OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.json_body import convert_query
 
 
 def list_policies(context: RequestContext) -> Response:
@@ -46,7 +46,7 @@ def list_policies(context: RequestContext) -> Response:
 def check_policy(context: RequestContext) -> Response:
     """Report whether a role allows a verb on a key, without performing the operation."""
     role = _role_from_path(context)
-    query = read_query(context, CheckQuery)
+    query = convert_query(context.query(), CheckQuery)
     validate_key(query.key)
     access.require(context, "admin", "policies")
     rules = context.service.view.policies.roles.get(role)
@@ -136,7 +136,7 @@ def _role_from_path(context: RequestContext) -> str:
 
 async def read_audit(context: RequestContext) -> Response:
     """Read or search the audit log of this node or its peer."""
-    query = read_query(context, AuditQuery)
+    query = convert_query(context.query(), AuditQuery)
     access.require(context, "audit", "audit")
     service = context.service
     if query.node and query.node != service.node_id:

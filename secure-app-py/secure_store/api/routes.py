@@ -36,9 +36,9 @@ from secure_store.api.schemas import (
     TxnBody,
     VersionBody,
     WatchQuery,
-    read_query,
 )
 from secure_store.vendor.nodekit.http import health
+from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, DOCS_HEADERS, StaticFiles
 
@@ -83,7 +83,7 @@ def metrics(context: RequestContext) -> Response:
 async def events(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
     """Stream events. A client that selects kinds also gets the peer's, unless it sets `here`."""
     service, principal = context.service, context.principal
-    query = read_query(context, EventsQuery)
+    query = convert_query(context.query(), EventsQuery)
     service.events.check_capacity()
     access.audit_request(context, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None

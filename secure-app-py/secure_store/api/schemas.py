@@ -378,14 +378,6 @@ def reject_duplicate_op_keys(body: bytes) -> None:
         reject_duplicate_keys(bytes(op), top_level_only=True)
 
 
-def read_query(context: RequestContext, struct: type[T]) -> T:
-    """Convert the query string to `struct`, or raise a 400."""
-    try:
-        return msgspec.convert(context.query(), struct, strict=False)
-    except msgspec.ValidationError as e:
-        raise json_body.field_error(e, struct) from None
-
-
 def validate(value: T, check: Callable[[T], object], field: str) -> T:
     """Return `value` if it passes a check from `core.access.policy`, or raise a 400."""
     try:

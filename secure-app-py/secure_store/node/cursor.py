@@ -16,14 +16,14 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.core.access.policy import MAX_KEY_BYTES
+from secure_store.storage.keyring import NONCE_BYTES
 
 _PREFIX = "~"
-_NONCE_BYTES = 12
 
 
 def encrypt_cursor(token_key: bytes, key: str) -> str:
     """Return an opaque cursor for `key`."""
-    nonce = os.urandom(_NONCE_BYTES)
+    nonce = os.urandom(NONCE_BYTES)
     padded = key.encode().ljust(MAX_KEY_BYTES, b"\0")
     return _PREFIX + base64.urlsafe_b64encode(
         nonce + _cipher(token_key).encrypt(nonce, padded, None)
@@ -36,7 +36,7 @@ def decrypt_cursor(token_key: bytes, text: str) -> str | None:
         return None
     try:
         raw = base64.urlsafe_b64decode(text[1:] + "=" * (-len(text[1:]) % 4))
-        nonce, ciphertext = raw[:_NONCE_BYTES], raw[_NONCE_BYTES:]
+        nonce, ciphertext = raw[:NONCE_BYTES], raw[NONCE_BYTES:]
         return _cipher(token_key).decrypt(nonce, ciphertext, None).rstrip(b"\0").decode()
     except (InvalidTag, binascii.Error, ValueError):
         return None

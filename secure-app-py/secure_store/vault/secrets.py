@@ -28,7 +28,6 @@ from secure_store.api.schemas import (
     compact,
     read_json,
     read_large_json,
-    read_query,
     validate_key,
     validate_prefix,
 )
@@ -56,6 +55,7 @@ from secure_store.vault.dialect import (
 from secure_store.vault.fields import parse_custom_metadata
 from secure_store.vault.mounts import key_prefix
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 CAS_MISMATCH = "check-and-set parameter did not match the current version"
@@ -150,7 +150,7 @@ def _subkeys(text: bytes, depth: int) -> bytes:
 
 async def _read(request: RequestContext, template: bytes, *, names_only: bool = False) -> Response:
     key = _authorized_key(request, "read")
-    query = read_query(request, _Query)
+    query = convert_query(request.query(), _Query)
     state = await _key_state(request, key)
     request.service.metrics.gets += 1
     version = state.find(query.version) if query.version else state.newest
@@ -207,7 +207,7 @@ def _field_names(value: dict[str, Any], depth: int) -> dict[str, Any]:
 async def read_metadata(request: RequestContext) -> Response:
     """Return a secret's versions and settings, or list a folder if the request is a LIST."""
     is_mount_root = not request.path_params["path"] and "/" not in request.path_params["mount"]
-    if is_mount_root or read_query(request, _Query).list.lower() in ("true", "t", "1"):
+    if is_mount_root or convert_query(request.query(), _Query).list.lower() in ("true", "t", "1"):
         request.action = "vault/list"
         return await list_secrets(request)
     state = await _key_state(request, _authorized_key(request, "read"))

@@ -11,9 +11,7 @@ An *offset* counts the bytes of all complete frames that the log has ever contai
 from __future__ import annotations
 
 import logging
-import os
 import struct
-import sys
 import zlib
 from io import FileIO
 from pathlib import Path
@@ -139,11 +137,7 @@ def _with_crc(numbers: bytes) -> bytes:
 
 def _overwrite(file: FileIO, position: int, record: bytes) -> None:
     try:
-        if sys.platform == "win32":
-            file.seek(position)
-            file.write(record)
-        else:
-            os.pwrite(file.fileno(), record, position)
+        files.overwrite(file, position, record)
     except OSError as e:
         # A full copy-on-write file system rejects even this. The previous record is still true.
         if not indicates_full_disk(e):

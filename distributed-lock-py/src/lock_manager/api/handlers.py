@@ -48,7 +48,6 @@ from lock_manager.api.schemas import (
     acquire_command,
     check_name,
     keepalive_command,
-    parse_query,
     release_command,
 )
 from lock_manager.api.service import LockService
@@ -67,6 +66,7 @@ from lock_manager.vendor.nodekit.config.settings import node_name
 from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.chunking import join_chunks
 from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.json_body import convert_query
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
@@ -207,7 +207,11 @@ class Handlers:
                 ForceRelease(name, body.reason, body.client_id or "")
             )
         except NotLeaderError as error:
-            if error.leader and self._peer_proxy and parse_query(request, ForwardQuery).forward:
+            if (
+                error.leader
+                and self._peer_proxy
+                and convert_query(request.query(), ForwardQuery).forward
+            ):
                 return self._peer_proxy.forward(
                     request, error.leader + request.target.partition("?")[0]
                 )
@@ -254,13 +258,13 @@ class Handlers:
 
     def validate(self, request: Request) -> None:
         """Handle `GET /validate`."""
-        query = parse_query(request, ValidateQuery)
+        query = convert_query(request.query(), ValidateQuery)
         is_valid = partial(self._service.validate, query.lock_name, query.fencing_token)
         self._respond_to_read(request, "linearizable", lambda: Validity(is_valid()))
 
     async def locks(self, request: Request) -> None:
         """Handle `GET /locks`."""
-        query = parse_query(request, LocksQuery)
+        query = convert_query(request.query(), LocksQuery)
         await self._respond_with_list(
             request,
             query.consistency,
@@ -269,7 +273,11 @@ class Handlers:
 
     def lock(self, request: Request) -> Any:
         """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
-        query = parse_query(request, ConsistencyQuery) if "?" in request.target else _LINEARIZABLE
+        query = (
+            convert_query(request.query(), ConsistencyQuery)
+            if "?" in request.target
+            else _LINEARIZABLE
+        )
         name = check_name(request.path_params["lock_name"], "lock_name")
         if self._service.is_large_lock(name):
             respond = partial(
@@ -283,7 +291,7 @@ class Handlers:
 
     async def watch(self, request: Request) -> None:
         """Handle `GET /watch`."""
-        query = parse_query(request, WatchQuery)
+        query = convert_query(request.query(), WatchQuery)
         name, service = check_name(query.lock_name, "lock_name"), self._service
         connections = 0 if request.shares_connection else 1
         if query.version and query.wait_ms and connections:
@@ -302,7 +310,7 @@ class Handlers:
 
     async def wait_graph(self, request: Request) -> None:
         """Handle `GET /wait-graph`."""
-        query = parse_query(request, WaitGraphQuery)
+        query = convert_query(request.query(), WaitGraphQuery)
         await self._respond_with_list(
             request,
             query.consistency,
@@ -311,7 +319,7 @@ class Handlers:
 
     async def overview(self, request: Request) -> None:
         """Handle `GET /overview`."""
-        query = parse_query(request, OverviewQuery)
+        query = convert_query(request.query(), OverviewQuery)
         await self._respond_with_list(
             request,
             "stale",

@@ -8,12 +8,12 @@ from typing import Literal
 
 import msgspec
 
-from lock_manager.api.schemas import parse_query
 from lock_manager.core.locks.commands import Acquire, Command, Release, decode_batch
 from lock_manager.core.raft import EntryKind, LogEntry, Message, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.messages import AppendEntries, AppendReply, RequestVote, VoteReply
 from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.json_body import convert_query
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.observability.explain import MESSAGE_DELAY_S
@@ -162,7 +162,7 @@ def raft_route(
     """Return the `GET /raft` route of the node `node_id`."""
 
     async def raft(request: Request) -> None:
-        name = parse_query(request, RaftQuery).node
+        name = convert_query(request.query(), RaftQuery).node
         if name in ("", node_id):
             request.respond(msgspec.json.encode(observer.view()))
         elif (url := peer_urls().get(name)) is not None:

@@ -22,11 +22,10 @@ from lock_manager.core.locks.commands import (
     Revoke,
     fingerprint,
 )
-from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 if TYPE_CHECKING:
-    from lock_manager.vendor.nodekit.http.request import Request
+    pass
 
 MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256
@@ -312,14 +311,6 @@ class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lock_name: Name
     version: Annotated[str, Meta(max_length=64)] = ""
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 30_000
-
-
-def parse_query(request: Request, struct: type[Q]) -> Q:
-    """Parse the query string into `struct`. Raise `ApiError` (400) if it is invalid."""
-    try:
-        return msgspec.convert(request.query(), struct, strict=False)
-    except msgspec.ValidationError as error:
-        raise json_body.field_error(error, struct) from None
 
 
 def acquire_command(body: AcquireBody) -> Acquire:

@@ -29,7 +29,6 @@ from secure_store.api.schemas import (
     TokenBody,
     TokensQuery,
     read_json,
-    read_query,
     validate_key,
 )
 from secure_store.api.service import Service
@@ -38,13 +37,14 @@ from secure_store.core.access.tokens import FILE_PREFIX, TOKEN_PREFIX, role_name
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.json_body import convert_query
 
 TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
 
 
 def capabilities(context: RequestContext) -> Response:
     """Return the verbs that the caller may apply to a key, whether or not the key exists."""
-    key = context.key = validate_key(read_query(context, KeyQuery).key)
+    key = context.key = validate_key(convert_query(context.query(), KeyQuery).key)
     verbs = [
         verb for verb in VERBS if context.service.authorizer.allows(context.principal, verb, key)
     ]
@@ -77,7 +77,7 @@ def whoami(context: RequestContext) -> Response:
 
 async def list_tokens(context: RequestContext) -> Response:
     """List all tokens, or one page of them if the query has a `limit`."""
-    query = read_query(context, TokensQuery)
+    query = convert_query(context.query(), TokensQuery)
     access.require(context, "admin", "tokens")
     service = context.service
     # Copy the tokens, because they can change while this handler yields to the event loop.

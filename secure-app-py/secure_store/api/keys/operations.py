@@ -43,7 +43,6 @@ from secure_store.api.schemas import (
     compact,
     read_json,
     read_large_json,
-    read_query,
     reject_duplicate_op_keys,
     validate_key,
     validate_prefix,
@@ -66,6 +65,7 @@ from secure_store.core.keyspace.plan import (
     WriteResult,
 )
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.http.request import unquote_utf8
 from secure_store.vendor.nodekit.sessions import parse_key
 from secure_store.vendor.nodekit.system.offload import run_offloaded
@@ -94,7 +94,7 @@ def get(context: RequestContext) -> Response | Awaitable[Response]:
     if match is not None and ".." not in match[1]:
         key, version = match[1], None
     else:
-        query = read_query(context, GetQuery)
+        query = convert_query(context.query(), GetQuery)
         key, version = validate_key(query.key), query.version
     context.key = key
     service = context.service
@@ -330,7 +330,7 @@ def _build_idempotency(context: RequestContext, key: str, *, has_conditions: boo
 
 async def list_keys(context: RequestContext) -> Response:
     """List the keys under a prefix that the caller may see."""
-    query = read_query(context, ListQuery)
+    query = convert_query(context.query(), ListQuery)
     prefix = context.key = validate_prefix(query.prefix, "prefix")
     after = context.service.reader.cursor_key(query.after)
     if after is None:
@@ -343,7 +343,7 @@ async def list_keys(context: RequestContext) -> Response:
 
 async def history(context: RequestContext) -> Response:
     """Return the retained versions of a key."""
-    query = read_query(context, KeyQuery)
+    query = convert_query(context.query(), KeyQuery)
     key = context.key = validate_key(query.key)
     access.require(context, "read", key)
     access.check_read_from(context)

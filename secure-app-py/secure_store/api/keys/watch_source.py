@@ -10,18 +10,19 @@ from secure_store.api.keys.watch import EventId, Watcher
 from secure_store.api.keys.watch_events import KeyEvent
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
-from secure_store.api.schemas import WatchQuery, read_query, validate_prefix
+from secure_store.api.schemas import WatchQuery, validate_prefix
 from secure_store.api.service import Availability
 from secure_store.core.access.policy import CompiledRules
 from secure_store.core.access.watch_scope import UNRESTRICTED, compute_scope
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import Change, PutValue
 from secure_store.core.replication.records import Position
+from secure_store.vendor.nodekit.http.json_body import convert_query
 
 
 async def watch(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
     """Stream changes to the keys under a prefix."""
-    query = read_query(context, WatchQuery)
+    query = convert_query(context.query(), WatchQuery)
     prefix = context.key = validate_prefix(query.prefix, "prefix")
     service, principal = context.service, context.principal
     access.check_read_from(context)

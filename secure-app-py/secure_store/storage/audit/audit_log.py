@@ -50,6 +50,7 @@ from secure_store.storage.audit.audit_worker import ChainEnd, FlushUrgency, Sink
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import create_directory, write_durably
+from secure_store.vendor.nodekit.system.tasks import set_result_if_pending
 
 log = logging.getLogger("secure_store.storage.audit_log")
 
@@ -523,9 +524,7 @@ def _prepare_to_continue(path: Path, tail: LogTail, source: Path) -> None:
 
 def _resolve_waiters(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -> None:
     while queue and queue[0][0] <= seq:
-        future = queue.popleft()[1]
-        if not future.done():
-            future.set_result(None)
+        set_result_if_pending(queue.popleft()[1], None)
 
 
 def _copy_lines(lines: Iterator[bytes], sink: Sink) -> None:

@@ -11,9 +11,7 @@ power failure it may therefore lag behind the log, but it is never ahead of it.
 
 from __future__ import annotations
 
-import os
 import struct
-import sys
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -27,7 +25,7 @@ from secure_store.storage.database.connection import encode
 from secure_store.storage.database.database import Database
 from secure_store.vendor.nodekit.config.settings import ConfigError
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_damage
-from secure_store.vendor.nodekit.system.files import sync, write_durably
+from secure_store.vendor.nodekit.system.files import overwrite, sync, write_durably
 
 FILE_NAME = "commits"
 _HEADER = struct.Struct(">II")  # The length and the CRC-32 of the encoded marker.
@@ -160,11 +158,6 @@ class MarkerFile:
         self._file.close()
 
     def _write(self, marker: CommitMarker) -> None:
-        content = _encode_marker(marker)
         self.is_synced = False
-        if sys.platform == "win32":
-            self._file.seek(0)
-            self._file.write(content)
-        else:
-            os.pwrite(self._file.fileno(), content, 0)
+        overwrite(self._file, 0, _encode_marker(marker))
         self.marker = marker

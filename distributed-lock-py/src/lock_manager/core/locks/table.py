@@ -11,7 +11,7 @@ that it touches, not on the size of the table.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 
 from lock_manager.core.locks.commands import HoldOptions, LockRequest
 from lock_manager.core.locks.lock_rows import PreservedState, build_lock_row
@@ -107,24 +107,6 @@ class LockTable:
         entries_ahead = iter((lock.conversions or {}).values()) if hold else lock.queue_entries()
         return self._available_after(lock, free_capacity, entries_ahead) >= 0
 
-    def _waiter_fits(self, lock: Lock, waiter: Waiter) -> bool:
-        """Return whether a queued waiter fits alongside the holders and the waiters ahead of it."""
-        free_capacity = lock.capacity - lock.load
-        for entry in (lock.conversions or {}).values():
-            added_weight = lock.added_weight(entry)
-            if entry.waiter is waiter:
-                return added_weight == 0 or (
-                    added_weight <= free_capacity and not lock.free_from_ms
-                )
-            free_capacity -= added_weight
-        for entry in (lock.queue or {}).values():
-            if free_capacity <= 0 or lock.free_from_ms:
-                break
-            if entry.waiter is waiter:
-                return entry.weight <= free_capacity
-            free_capacity -= entry.weight
-        return False
-
     @staticmethod
     def _available_after(lock: Lock, available: int, ahead: Iterable[WaitQueueEntry]) -> int:
         """Return the capacity left after the entries in `ahead`. The result may be negative."""
@@ -158,24 +140,30 @@ class LockTable:
 
     def first_grantable(self, lock: Lock) -> Waiter | None:
         """Return the first waiter for `lock` that fits in all the locks that it requested."""
+        return self._first_fitting(lock, self._fits_other_locks)
+
+    @staticmethod
+    def _first_fitting(lock: Lock, accepts: Callable[[Lock, Waiter], bool]) -> Waiter | None:
+        """Return the first accepted waiter that fits beside the holders and the waiters ahead."""
         free_capacity = lock.capacity - lock.load
         for entry in (lock.conversions or {}).values():
             added_weight = lock.added_weight(entry)
             fits = added_weight == 0 or (added_weight <= free_capacity and not lock.free_from_ms)
-            if fits and self._fits_other_locks(lock, entry.waiter):
+            if fits and accepts(lock, entry.waiter):
                 return entry.waiter
             free_capacity -= added_weight
         for entry in (lock.queue or {}).values():
             if free_capacity <= 0 or lock.free_from_ms:
                 break
-            if entry.weight <= free_capacity and self._fits_other_locks(lock, entry.waiter):
+            if entry.weight <= free_capacity and accepts(lock, entry.waiter):
                 return entry.waiter
             free_capacity -= entry.weight
         return None
 
     def _fits_other_locks(self, lock: Lock, waiter: Waiter) -> bool:
         return len(waiter.lock_requests) == 1 or all(
-            self._waiter_fits(self.locks[request.lock_name], waiter)
+            self._first_fitting(self.locks[request.lock_name], lambda _, each: each is waiter)
+            is not None
             for request in waiter.lock_requests
             if request.lock_name != lock.name
         )

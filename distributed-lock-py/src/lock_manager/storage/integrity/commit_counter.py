@@ -15,9 +15,7 @@ a repair.
 
 from __future__ import annotations
 
-import os
 import struct
-import sys
 import zlib
 from pathlib import Path
 
@@ -46,11 +44,7 @@ class CommitCounter:
         """Record that the commit with this number is synced."""
         self.commits = commits
         try:
-            if sys.platform == "win32":
-                self._file.seek(0)
-                self._file.write(_encode_record(commits))
-            else:
-                os.pwrite(self._file.fileno(), _encode_record(commits), 0)
+            files.overwrite(self._file, 0, _encode_record(commits))
         except OSError as error:
             if not indicates_full_disk(error):  # Under btrfs or ZFS, even overwriting needs space.
                 raise
