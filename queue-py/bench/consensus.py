@@ -142,8 +142,8 @@ class Raft:
             if effects.persist is not None:
                 encode(effects.persist)
                 node.persisted(effects.persist.seq, self.now_ms)
-        if node.delivered_index - node.snapshot_index >= 1_000:
-            node.snapshot_taken(node.delivered_index, b"", 100)
+        if node.state.delivered_index - node.state.log.snapshot.index >= 1_000:
+            node.snapshot_taken(node.state.delivered_index, b"", 100)
 
     def deliver_all(self) -> None:
         """Deliver messages until none are left."""
@@ -159,7 +159,7 @@ class Raft:
         assert isinstance(accepted, raft.Accepted)
         self.flush(1)
         self.deliver_all()
-        assert self.nodes[1].delivered_index >= accepted.last_index
+        assert self.nodes[1].state.delivered_index >= accepted.last_index
 
     def produce(self, count: int) -> int:
         """Store `count` messages and return the first sequence number."""

@@ -359,7 +359,7 @@ class Handlers:
     def peer_name(self, request: Request) -> None:
         """Return this node's member name and store to the coordinator that is admitting it."""
         check_secret(request, self._secret)
-        if self._service.is_joining_outdated_cluster:  # That cluster must not admit this node.
+        if self._service.membership.is_joining_outdated_cluster:  # It must not admit this node.
             raise ApiError(409, "Nobody there wants to join", detail=OUTDATED_PEER)
         request.respond(_encode({"name": self._service.name, "store": self._service.store}))
 

@@ -513,16 +513,15 @@ class Machine:
 
     # --- Backups and failover ---
 
-    def start(self, step: Step, connected: Collection[str] = (), lease_ms: float = 0.0) -> None:
+    def start(self, step: Step, lease_ms: float = 0.0) -> None:
         """Start to exchange heartbeats. A cluster without backups works without this call.
 
         Args:
             step: The current step.
-            connected: The members that are known to be running.
             lease_ms: The longest lease that this member may have granted before a restart.
         """
         self._earlier_leases_ms = max(lease_ms, self.settings.member_lease_ms)
-        self._start_replication(step, connected)
+        self._start_replication(step, ())
 
     def _start_replication(self, step: Step, connected: Collection[str]) -> None:
         if self._earlier_leases_ms is not None and not self._suspensions:

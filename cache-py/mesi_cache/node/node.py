@@ -250,11 +250,6 @@ class NodeDriver(ClientCalls):
         """Return the metrics in the Prometheus text format."""
         return self._metrics.as_prometheus(self.metrics_json())
 
-    @property
-    def is_joining_outdated_cluster(self) -> bool:
-        """Whether `--join` leads to a node whose release is too old for a link."""
-        return self.membership.is_joining_outdated_cluster
-
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         is_ready = self.not_ready_reason() is None
@@ -407,10 +402,6 @@ class NodeDriver(ClientCalls):
     def on_reachable(self, name: str) -> None:
         """Resume sending requests to a member."""
         self._executor.run(self.machine.set_link_error, name, "")
-
-    def on_moved(self, name: str, url: str) -> None:
-        """Store a member's new address."""
-        self.membership.on_moved(name, url)
 
     def on_conflict(self, reason: str) -> None:
         """Stop serving while `reason` is reported, because local keys may have a second home."""

@@ -268,7 +268,7 @@ class Peers:
 
     def _record_move(self, name: str, url: str) -> None:
         self.addresses[name] = url
-        self._listener.on_moved(name, url)
+        self._listener.membership.on_moved(name, url)
         asyncio.get_running_loop().call_soon(self._dial)  # Redial after the handshake.
 
     # --- Connection callbacks ---

@@ -290,7 +290,7 @@ class RaftChecker:
             self.check_durable()
         if core.role is Role.LEADER and core.term >= self.committed_by_term:
             _require(
-                core.snapshot_index >= self.committed_index
+                core.state.log.snapshot.index >= self.committed_index
                 or core.entry_term(self.committed_index) == self.committed_term,
                 f"leader {node} of term {core.term} lacks committed entry {self.committed_index}",
             )

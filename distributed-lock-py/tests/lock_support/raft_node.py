@@ -247,7 +247,9 @@ class RaftNode:
             self.host.cover("reads")
 
     def _compact(self) -> None:
-        entries_since_snapshot = self.core.delivered_index - self.core.snapshot_index
+        entries_since_snapshot = (
+            self.core.state.delivered_index - self.core.state.log.snapshot.index
+        )
         if self._snapshot_every and entries_since_snapshot >= self._snapshot_every:
             self.core.snapshot_taken(
                 self._applied_index, self.machine.snapshot(), keep_entries=self._keep_entries

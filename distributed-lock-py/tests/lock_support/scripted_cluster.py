@@ -274,7 +274,7 @@ class ScriptedCluster:
         """Take a snapshot at the applied index and discard the log up to that index."""
         node = self.nodes[node_id]
         data = msgspec.msgpack.encode(node.applied)
-        node.core.snapshot_taken(node.core.delivered_index, data)
+        node.core.snapshot_taken(node.core.state.delivered_index, data)
         self.settle(node_id)
 
     def add(self, leader: int, member: int) -> None:

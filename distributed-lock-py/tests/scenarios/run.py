@@ -339,18 +339,18 @@ class Player:
                 case "term":
                     actual: Any = core.term
                 case "vote":
-                    actual = core.voted_for
+                    actual = core.state.voted_for
                 case "leader":
                     actual = core.leader_id
                 case "log_terms":
                     actual = [
                         core.entry_term(index)
-                        for index in range(core.snapshot_index + 1, core.last_index + 1)
+                        for index in range(core.state.log.snapshot.index + 1, core.last_index + 1)
                     ]
                 case "commit":
                     actual = core.commit_index
                 case "snapshot_index":
-                    actual = core.snapshot_index
+                    actual = core.state.log.snapshot.index
                 case _:
                     raise ScenarioError(f"unknown field {field!r} in expect")
             _compare(f"node{node_id}: {field}", actual, value)

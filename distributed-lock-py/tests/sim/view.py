@@ -18,8 +18,8 @@ ROLE_COLORS = {"leader": 3, "candidate": 2, "pre_candidate": 6}
 
 def row(core: RaftCore, prefix: str) -> Row:
     """Describe the state of a core. Node names are `prefix` followed by the node's ID."""
-    last_hidden_index = max(core.snapshot_index, core.last_index - MAX_VISIBLE_ENTRIES)
-    label = "snapshot" if last_hidden_index == core.snapshot_index else "entries"
+    last_hidden_index = max(core.state.log.snapshot.index, core.last_index - MAX_VISIBLE_ENTRIES)
+    label = "snapshot" if last_hidden_index == core.state.log.snapshot.index else "entries"
     log = (
         [Box(f"{label} 1-{last_hidden_index}", 0, last_hidden_index <= core.commit_index)]
         if last_hidden_index
@@ -32,7 +32,7 @@ def row(core: RaftCore, prefix: str) -> Row:
     return {
         "state": (Box(role.replace("_", "-"), ROLE_COLORS.get(role, 0)),),
         "term": str(core.term),
-        "vote": "-" if core.voted_for is None else f"{prefix}{core.voted_for}",
+        "vote": "-" if core.state.voted_for is None else f"{prefix}{core.state.voted_for}",
         "log": tuple(log),
         "commit": str(core.commit_index),
     }

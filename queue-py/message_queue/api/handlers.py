@@ -46,7 +46,7 @@ from message_queue.api.schemas import (
 )
 from message_queue.api.service import Delivered, Service, poll
 from message_queue.api.stream import Streams
-from message_queue.core.operations import Consume, Operation, Peek, Purge, PurgeMessage, Response
+from message_queue.core.operations import Consume, Peek, Purge, PurgeMessage, Response
 from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.application import run_handler
@@ -104,9 +104,6 @@ class Handlers:
     def _queue_name(self, request: Request) -> str:
         """Return the queue in the request's path, if it is valid and the caller may use it."""
         return self._access.scope(request.headers).require(path_name(request, "queue"))
-
-    async def _execute(self, operation: Operation, request: Request, *, forward: bool) -> None:
-        respond(await self._service.execute(operation, forward), request)
 
     def consume(self, request: Request) -> Coroutine[Any, Any, None] | None:
         """Handle `GET /consume`."""
@@ -216,17 +213,17 @@ class Handlers:
     async def purge(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}/messages`."""
         operation = Purge(self._queue_name(request), delete=False)
-        await self._execute(operation, request, forward=read_forward(request))
+        respond(await self._service.execute(operation, read_forward(request)), request)
 
     async def purge_message(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}/messages/{id}`."""
         operation = PurgeMessage(self._queue_name(request), path_name(request, "id"))
-        await self._execute(operation, request, forward=read_forward(request))
+        respond(await self._service.execute(operation, read_forward(request)), request)
 
     async def delete(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}`."""
         operation = Purge(self._queue_name(request), delete=True)
-        await self._execute(operation, request, forward=read_forward(request))
+        respond(await self._service.execute(operation, read_forward(request)), request)
 
     async def redrive(self, request: Request) -> None:
         """Handle `POST /queues/{queue}/redrive`."""

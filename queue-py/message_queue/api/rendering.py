@@ -87,18 +87,18 @@ def render_message(partition: int, message_slice: Slice, with_receipt: bool) -> 
     )
 
 
-def render_messages(partition: int, slices: Sequence[Slice], with_receipt: bool) -> bytes:
+def render_messages(partition: int, slices: Sequence[Slice]) -> bytes:
     """Render slices as `{"messages":[…]}`, encoding the shared fields once per slice."""
     if len(slices) == 1 and len(slices[0].bodies) == 1:
-        return b'{"messages":[%b]}' % render_message(partition, slices[0], with_receipt)
+        return b'{"messages":[%b]}' % render_message(partition, slices[0], with_receipt=True)
     parts = [b'{"messages":[']
     for message_slice in slices:
         count = len(message_slice.bodies)
         if count == 1:
-            parts += render_message(partition, message_slice, with_receipt), b","
+            parts += render_message(partition, message_slice, with_receipt=True), b","
             continue
         middle = b'","queue":%b,"body":' % _json.encode(message_slice.queue)
-        tail = _render_tail(message_slice, with_receipt)
+        tail = _render_tail(message_slice, with_receipt=True)
         # Repeat a six-piece template, then fill in all IDs and bodies by slice assignment.
         pieces = [b'{"id":"', b"", middle, b"", tail, b","] * count
         pieces[1::6] = ids_of(partition, message_slice.first, count)

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from msgspec.structs import replace
-
 from message_queue.core.delivery.message import Verdict
 from message_queue.core.delivery.results import AckVerdicts, AllAcked, Produced, Result
 from message_queue.core.ids import message_id
 from message_queue.core.operations import Operation, Settle, SettledRuns
-from message_queue.core.replication import Committed, CoreEvent, ReplicationConfig
+from message_queue.core.replication import Committed, CoreEvent
 from message_queue.vendor.nodekit.observability.explain import Explainer
 
 CLASSROOM_TIMINGS = {
@@ -27,11 +25,6 @@ CLASSROOM_TIMINGS = {
 """Overrides for `ReplicationConfig` that replace a silent leader after about ten seconds."""
 SILENCE_THRESHOLD_S = 3  # Longer than the heartbeat interval.
 MAX_QUEUE_NAMES = 3
-
-
-def with_classroom_timings(config: ReplicationConfig) -> ReplicationConfig:
-    """Return a copy of `config` with the timings of classroom mode."""
-    return replace(config, **CLASSROOM_TIMINGS)
 
 
 def describe_messages(first_id: str, count: int) -> str:

@@ -180,7 +180,7 @@ class QueueNode:
             lambda position: self.peers.ids.get(position, f"node {position}"),
             lambda: self.links.connected,
             lambda partition: (
-                self.leaders[partition].queue_names()
+                self.leaders[partition].machine.queues.table.queue_names()
                 if partition in self.leaders
                 else self.router.recent_queues(partition)
             ),
@@ -321,7 +321,7 @@ class QueueNode:
     def local_queue_stats(self) -> Iterator[dict[str, Any]]:
         """Yield the counts of each queue that this node leads."""
         for leader in list(self.leaders.values()):
-            yield from map(leader.inspector.counts, leader.queue_names())
+            yield from map(leader.inspector.counts, leader.machine.queues.table.queue_names())
 
     def find_relay(self, partition: int) -> int | None:
         """Return a peer that can reach the partition's leader, if there is one."""

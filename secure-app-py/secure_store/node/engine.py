@@ -180,7 +180,7 @@ class Engine:
             self.witness_link.start()
         # Until the primary connects, report it as unreachable, in the released wording.
         if self.state.desired.role is Role.REPLICA:
-            self.link_monitor.set_reason(
+            self.link_monitor.reason = (
                 f"nothing is heard of the primary {self.state.desired.peer_url}"
             )
         self._run_effects(effects)
@@ -252,7 +252,7 @@ class Engine:
         for message in messages:
             if isinstance(message, AuditCheckpoint):
                 self._node.checkpoints.on_checkpoint(message)
-            elif isinstance(message, SnapshotBegin) and not self._node.admit_snapshot(
+            elif isinstance(message, SnapshotBegin) and not self._node.writes.admit_snapshot(
                 message.size_bytes
             ):
                 self.links.close(link, DISK_FULL)
@@ -283,7 +283,7 @@ class Engine:
     async def _tick_loop(self) -> None:
         while True:
             await asyncio.sleep(TICK_INTERVAL_S)
-            if (condition := self._node.check_disk(monotonic_ms())) != self.state.disk:
+            if (condition := self._node.disk.check(monotonic_ms())) != self.state.disk:
                 self.feed(DiskChanged(condition))
             self.feed(Tick(monotonic_ms()))
             self.pending.tick()
@@ -340,7 +340,7 @@ class Engine:
             self._link_state = link_state
             self._update_dial_target()
             self._update_commit_marker(phase)
-            self._node.on_state_change()
+            self._node.directory.update()
 
     def _halt(self) -> None:
         self._is_halted = True
@@ -402,7 +402,7 @@ class Engine:
         try:
             return read()
         except DATABASE_ERRORS as e:
-            if not self._node.report_read_error(e):
+            if not self._node.disk.report_error(e):
                 raise
             return None
 
@@ -530,7 +530,7 @@ class Engine:
                 if await self.links.drained(request.link):
                     await self._stream_snapshot(request)
         except DATABASE_ERRORS as e:
-            if not self._node.report_read_error(e):
+            if not self._node.disk.report_error(e):
                 raise
             await asyncio.sleep(SNAPSHOT_RETRY_S)
             self.links.close(request.link, "the primary's data is damaged")

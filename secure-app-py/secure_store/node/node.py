@@ -32,7 +32,6 @@ from secure_store.core.keyspace.changes import (
 from secure_store.core.keyspace.cluster_clock import ConservativeClock
 from secure_store.core.keyspace.internal_keys import REMOVED_TOKENS_KEY
 from secure_store.core.replication.effects import (
-    DiskCondition,
     Effects,
     PromotionResult,
     VerdictReceived,
@@ -346,18 +345,6 @@ class StoreNode:
 
     # Callbacks from the engine
 
-    def check_disk(self, now_ms: int) -> DiskCondition:
-        """Return the condition of the disk."""
-        return self.disk.check(now_ms)
-
-    def admit_snapshot(self, size_bytes: int) -> bool:
-        """Return whether the disk has space for a snapshot of this size."""
-        return self.writes.admit_snapshot(size_bytes)
-
-    def report_read_error(self, error: Exception) -> bool:
-        """Record the damage that an error of a read shows. Return False if it shows none."""
-        return self.disk.report_error(error)
-
     def on_tick(self, now_ms: int) -> None:
         """End the requests and streams that this node can no longer serve."""
         self.forwarder.abort_if_disconnected()
@@ -374,10 +361,6 @@ class StoreNode:
         self.watches.publish_lost()
         self._revalidate_tokens()
         self.directory.update(is_log_replaced=True)
-
-    def on_state_change(self) -> None:
-        """Pass the state machine's new state to the lifecycle."""
-        self.directory.update()
 
     def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
         """Handle a decided record. Return the sequence number of its audit entry, or 0."""

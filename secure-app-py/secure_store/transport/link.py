@@ -214,7 +214,7 @@ class ReplicationLinks:
 
     def close(self, number: int, reason: str) -> None:
         """Send the reason to the peer, and close the link after flushing it."""
-        self._monitor.set_reason(reason)
+        self._monitor.reason = reason
         link = self._usable.pop(number, None)
         if link is not None:
             self._open[link].close_reason = reason
@@ -251,7 +251,7 @@ class ReplicationLinks:
         is_upgraded = not self._is_stopped
         if request.headers.get("Upgrade") != connections.UPGRADE:
             is_upgraded = False
-            self._monitor.set_reason(f"the node from {host} {_SPEAKS_FIRST_PROTOCOL}")
+            self._monitor.reason = f"the node from {host} {_SPEAKS_FIRST_PROTOCOL}"
             self._on_outdated_peer()
         try:
             return await self._links.accept(request)
@@ -264,7 +264,7 @@ class ReplicationLinks:
         self.peer_sync_delay_ms = incarnation.sync_delay_ms
         if self._is_full() or self._is_slow():
             reason = DISK_FULL if self._is_full() else DISK_SLOW
-            self._monitor.set_reason(reason)
+            self._monitor.reason = reason
             return reason
         return self._suspension() or None
 
@@ -296,13 +296,13 @@ class ReplicationLinks:
     def _on_link_down(self, link: _Link) -> None:
         info = self._open.pop(link)
         self._usable.pop(info.number, None)
-        self._monitor.set_reason(info.close_reason or f"the link with {info.peer} has ended")
+        self._monitor.reason = info.close_reason or f"the link with {info.peer} has ended"
         self._on_down(info.number)
 
     # Diagnosing connection failures
 
     def _report_outdated_peer(self) -> None:
-        self._monitor.set_reason(OUTDATED_PEER)
+        self._monitor.reason = OUTDATED_PEER
         self._on_outdated_peer()
 
     async def _diagnose(self, url: str, error: Exception) -> None:
@@ -318,7 +318,7 @@ class ReplicationLinks:
             reason = f"{body.error}: {body.detail}" if body.detail else CONNECTION_BROKEN
         is_distrusted = isinstance(error, ssl.SSLCertVerificationError)
         verb = "trust" if is_distrusted or cause is LinkRejection.NOT_PINNED else "reach"
-        self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
+        self._monitor.reason = f"cannot {verb} {url}: {reason}"
         # Poll /readyz, because each link attempt costs an audit entry.
         while cause in (LinkRejection.FULL, LinkRejection.SLOW):
             self.needs_sync_delay = cause is LinkRejection.SLOW
@@ -354,9 +354,7 @@ class ReplicationLinks:
     def _record_certificate_error(self, host: str, reason: str, *, is_node: bool) -> None:
         """Remember why a host's certificate was rejected, to report it in a later 403 response."""
         if is_node:
-            self._monitor.set_reason(
-                f"the certificate of the node from {host} is refused: {reason}"
-            )
+            self._monitor.reason = f"the certificate of the node from {host} is refused: {reason}"
         if len(self._certificate_errors) >= MAX_REJECTED_HOSTS:
             self._certificate_errors.clear()
         self._certificate_errors[host] = reason

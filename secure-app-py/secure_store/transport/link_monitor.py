@@ -1,7 +1,7 @@
 """Reporting of the reason why the two nodes are disconnected.
 
 The cause may be a wrong address, a certificate, a clock or conflicting logs. Any component that
-notices a problem calls `set_reason`. Brief disconnections are normal, so each reason is reported
+notices a problem sets `reason`. Brief disconnections are normal, so each reason is reported
 once, and only if the nodes stay disconnected for `GRACE_PERIOD_S`. The report goes to the log, the
 event stream and the audit log, where `doctor` finds it.
 """
@@ -25,10 +25,6 @@ class LinkMonitor:
         self._reported: set[str] = set()
         self.reason = ""
         """The latest reason for the disconnection, or "" while the nodes are connected."""
-
-    def set_reason(self, reason: str) -> None:
-        """Record why the nodes are disconnected."""
-        self.reason = reason
 
     def tick(self, *, is_linked: bool, now_s: float) -> None:
         """Report a lasting disconnection or a recovery. The engine calls this on every tick."""

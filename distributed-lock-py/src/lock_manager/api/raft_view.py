@@ -136,7 +136,7 @@ class RaftObserver:
         return RaftView(
             role=_ROLE_NAMES[core.role],
             term=core.term,
-            voted_for=None if core.voted_for is None else self._name_of(core.voted_for),
+            voted_for=None if core.state.voted_for is None else self._name_of(core.state.voted_for),
             commit_index=core.commit_index,
             timer_ms=max(0, core.next_deadline_ms - now_ms),
             max_timer_ms=config.heartbeat_ms if is_leader else 2 * config.election_timeout_ms,

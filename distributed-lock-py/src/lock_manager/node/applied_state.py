@@ -29,4 +29,4 @@ class AppliedState:
         """Return the cluster time. On the leader, this also advances the clock."""
         if self._core.is_leader:
             return self.clock.observe(self._now_ms())
-        return max(self._core.stamp_ms, self.machine.now_ms)
+        return max(self._core.state.stamp_ms, self.machine.now_ms)

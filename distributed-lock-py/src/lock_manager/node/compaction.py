@@ -72,7 +72,7 @@ class LogCompactor:
             and self._has_pause_ended()
         )
         min_entries = 1 if is_early else self._snapshot_entries
-        entries_since_snapshot = self._state.index - self._core.snapshot_index
+        entries_since_snapshot = self._state.index - self._core.state.log.snapshot.index
         if entries_since_snapshot >= min_entries and not self.snapshots.is_writing:
             self._snapshot_interval = min(entries_since_snapshot, self._snapshot_entries)
             self.log_bytes = 0

@@ -543,7 +543,7 @@ class LockNode:
         """
         self._started_term = self._core.term
         self._state.clock.start_leading(
-            max(self._core.stamp_ms, self._state.machine.now_ms), self._now_ms()
+            max(self._core.state.stamp_ms, self._state.machine.now_ms), self._now_ms()
         )
         self._last_stamp_ms = self._state.clock.now_ms
         self._proposals.put_back([PendingRequest(LeaderStarted(), None)])

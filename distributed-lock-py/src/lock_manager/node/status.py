@@ -87,7 +87,7 @@ class NodeMonitor:
             term=self._core.term,
             commit_index=self._core.commit_index,
             last_index=self._core.last_index,
-            snapshot_index=self._core.snapshot_index,
+            snapshot_index=self._core.state.log.snapshot.index,
             id=self._config.node_id,
             leader_id=leader_id,
             leader=leader,

@@ -319,10 +319,10 @@ def test_cluster_time_of_newer_leader_wins_even_if_lower() -> None:
     core.advance_stamp(1_099)  # The leader is partitioned, so no follower learns this time.
     heartbeat = {"sender": 2, "to": 1, "prev_index": 1, "prev_term": 1}
     core.step(AppendEntries(term=2, stamp_ms=454, **heartbeat), 10)  # type: ignore[arg-type]
-    assert core.stamp_ms == 454
+    assert core.state.stamp_ms == 454
     core.step(AppendEntries(term=2, stamp_ms=470, **heartbeat), 20)  # type: ignore[arg-type]
     core.step(AppendEntries(term=2, stamp_ms=460, **heartbeat), 30)  # type: ignore[arg-type]
-    assert core.stamp_ms == 470  # Within one term, the highest value wins.
+    assert core.state.stamp_ms == 470  # Within one term, the highest value wins.
     chunk = InstallSnapshot(
         sender=3,
         to=1,
@@ -336,7 +336,7 @@ def test_cluster_time_of_newer_leader_wins_even_if_lower() -> None:
         stamp_ms=465,
     )
     core.step(chunk, 40)
-    assert core.stamp_ms == 465
+    assert core.state.stamp_ms == 465
 
 
 def test_reply_to_stale_append_does_not_echo_read_round() -> None:

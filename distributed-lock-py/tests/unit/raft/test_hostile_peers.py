@@ -165,7 +165,7 @@ def test_arbitrary_messages_preserve_local_invariants(
     checker = RaftChecker(contents=False)
     disk = DiskImage(
         RestoredState(
-            hard_state=HardState(core.term, core.voted_for),
+            hard_state=HardState(core.term, core.state.voted_for),
             snapshot=Snapshot(),
             entries=tuple(core.state.log.entries),
         )

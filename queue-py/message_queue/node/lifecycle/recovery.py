@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from message_queue.config import Config
 from message_queue.core.replication import NEVER_MS, ReplicationConfig, estimate_downtime_ms
-from message_queue.node.explain import with_classroom_timings
+from message_queue.node.explain import CLASSROOM_TIMINGS
 from message_queue.node.lifecycle.disk_monitor import DiskMonitor
 from message_queue.node.ring.bootstrap import RingAssignment
 from message_queue.storage.segments import segment_path
@@ -57,7 +59,7 @@ def build_replication_config(
             store.recovered.clock, now_ms, wall_ms, alone=len(assignment.ring.members) == 1
         ),
     )
-    return with_classroom_timings(replication) if config.classroom else replication
+    return replace(replication, **CLASSROOM_TIMINGS) if config.classroom else replication
 
 
 def report_recovery(store: Store, incarnation: int, disk: DiskMonitor, events: EventHub) -> None:

@@ -551,7 +551,7 @@ class PartitionLeader:
             # A single message has its own receipt, and needs no shared one.
             receipt = delivery_receipt(self.partition, slices)
         body = (
-            render_messages(self.partition, slices, with_receipt=True)
+            render_messages(self.partition, slices)
             if op.batch
             else render_message(self.partition, slices[0], with_receipt=True)
         )
@@ -719,7 +719,3 @@ class PartitionLeader:
         else:
             stats = self.inspector.stats(queue) | self.mover.redrive_stats(queue)
         return Response(200, msgspec.json.encode(stats))
-
-    def queue_names(self) -> list[str]:
-        """Return the names of the queues in this partition."""
-        return self.machine.queues.table.queue_names()

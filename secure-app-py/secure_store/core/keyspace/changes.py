@@ -11,6 +11,8 @@ a new change type or a new verb.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from secure_store.core.access.policy import PolicySet, Rule
@@ -224,10 +226,8 @@ Change = (
     | Genesis
 )
 
-_decoder = msgspec.msgpack.Decoder(tuple[Change, ...])
+# This raises `msgspec.MsgspecError` if the payload of a record is malformed.
+decode_changes: Callable[[bytes], tuple[Change, ...]] = msgspec.msgpack.Decoder(
+    tuple[Change, ...]
+).decode
 encode_changes = msgspec.msgpack.Encoder().encode
-
-
-def decode_changes(payload: bytes) -> tuple[Change, ...]:
-    """Decode a record's payload. Raise `msgspec.MsgspecError` if it is malformed."""
-    return _decoder.decode(payload)

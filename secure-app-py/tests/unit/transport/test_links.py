@@ -359,13 +359,13 @@ def test_resolve_peer_url_replaces_unusable_host(advertised: str, peer: str, exp
 def test_disconnection_is_reported_once_after_grace_period() -> None:
     events: list[tuple[str, str]] = []
     monitor = LinkMonitor(lambda event, details: events.append((event, details)))
-    monitor.set_reason("a")
+    monitor.reason = "a"
     for now_s in (0.0, GRACE_PERIOD_S / 2):
         monitor.tick(is_linked=False, now_s=now_s)
     monitor.tick(is_linked=True, now_s=GRACE_PERIOD_S)
     assert (events, monitor.reason) == ([], "")
     for now_s in range(10):
-        monitor.set_reason("b" if now_s % 2 else "c")
+        monitor.reason = "b" if now_s % 2 else "c"
         monitor.tick(is_linked=False, now_s=now_s)
     assert events == [("apart", "b"), ("apart", "c")]
     monitor.tick(is_linked=True, now_s=20)

@@ -393,19 +393,9 @@ class RaftCore:
         return self.state.leader_state is not None
 
     @property
-    def is_voter(self) -> bool:
-        """Whether this node, with its current store, is a voter."""
-        return self.state.is_voter
-
-    @property
     def term(self) -> int:
         """The current term."""
         return self.state.term
-
-    @property
-    def voted_for(self) -> int | None:
-        """The candidate that this node voted for in the current term, if any."""
-        return self.state.voted_for
 
     @property
     def leader_id(self) -> int | None:
@@ -418,11 +408,6 @@ class RaftCore:
         return self.state.commit_index
 
     @property
-    def delivered_index(self) -> int:
-        """The index of the last entry returned in `Effects.committed`."""
-        return self.state.delivered_index
-
-    @property
     def last_index(self) -> int:
         """The index of the last entry in the log."""
         return self.state.log.last_index
@@ -433,24 +418,9 @@ class RaftCore:
         return self.entry_term(self.last_index) or 0, self.last_index
 
     @property
-    def durable_index(self) -> int:
-        """The index of the last entry that is on disk."""
-        return self.state.log.durable_index
-
-    @property
-    def snapshot_index(self) -> int:
-        """The index of the last entry that the current snapshot includes."""
-        return self.state.log.snapshot.index
-
-    @property
     def configuration(self) -> Configuration:
         """The configuration in effect, which may not be committed yet."""
         return self.state.members.configuration
-
-    @property
-    def stamp_ms(self) -> int:
-        """The cluster time last reported by the most recent leader."""
-        return self.state.stamp_ms
 
     @property
     def is_bootstrapping(self) -> bool:

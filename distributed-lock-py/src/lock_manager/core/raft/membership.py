@@ -19,18 +19,9 @@ import msgspec
 
 from lock_manager.core.raft.messages import Configuration, EntryKind, LogEntry, Member, Snapshot
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Configuration)
-
-
-def encode_configuration(configuration: Configuration) -> bytes:
-    """Encode a configuration as the payload of a log entry."""
-    return _encoder.encode(configuration)
-
-
-def decode_configuration(payload: bytes) -> Configuration:
-    """Decode the payload of a configuration entry. Raise `msgspec.DecodeError` if it is invalid."""
-    return _decoder.decode(payload)
+# A configuration is the payload of a log entry. An invalid one raises `msgspec.DecodeError`.
+encode_configuration = msgspec.msgpack.Encoder().encode
+decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
 
 
 class ConfigurationHistory:

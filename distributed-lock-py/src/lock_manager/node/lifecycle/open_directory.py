@@ -67,7 +67,7 @@ class OpenDirectory(OpenDirectoryFacts):
         core, lifecycle, repair = self._core, self._lifecycle, self._repair.describe()
         if not core.term and self._directory.reported_position() not in (0, self._hello.position):
             self._on_unusable("the cluster knows this node at another position")
-        if not (core.durable_index or lifecycle.inspection.condition.is_current):
+        if not (core.state.log.durable_index or lifecycle.inspection.condition.is_current):
             condition = Condition.EMPTY
         else:
             condition = Condition.INCOMPLETE if self._registry.is_catching_up else Condition.INTACT

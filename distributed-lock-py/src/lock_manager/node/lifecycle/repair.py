@@ -85,7 +85,7 @@ class RepairProgress:
         if self.phase is not RepairPhase.ACTIVE:
             return
         has_leader = self.is_copying
-        if core.is_voter:
+        if core.state.is_voter:
             self.phase = RepairPhase.COMPLETE
             log.warning("the repair is complete: this node has all data and votes again")
         elif now_s >= self._next_log_s or has_leader != self._had_leader:
@@ -96,7 +96,7 @@ class RepairProgress:
 
     def _has_lost_data(self, unreachable: Mapping[int, LinkFailure]) -> bool:
         """Return whether the log or a peer shows that this position had another store."""
-        if self._core.is_voter:
+        if self._core.state.is_voter:
             return False
         member = self._core.configuration.get(self._hello.position)
         if member is not None and member.store_id not in ("", self._hello.store_id):
