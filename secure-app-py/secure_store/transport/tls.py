@@ -29,14 +29,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
-from secure_store.config import Address, ConfigError, cert_command, suggest_private_mode
+from secure_store.config import Config, ConfigError, cert_command, suggest_private_mode
 from secure_store.vendor.nodekit.config.addresses import is_ip_address
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
@@ -52,6 +52,9 @@ from secure_store.vendor.nodekit.formats.certificates import (
 )
 from secure_store.vendor.nodekit.system.files import FileLock, is_private
 
+if TYPE_CHECKING:
+    from secure_store.witness.config import WitnessConfig
+
 log = logging.getLogger(__name__)
 
 RELOAD_INTERVAL_S = 1.0
@@ -64,48 +67,19 @@ TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 _KEY_MISMATCH_REASONS = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
-class TlsSettings(Protocol):
-    """The certificate files of a node or a witness, and the minimum TLS version."""
-
-    @property
-    def cert(self) -> Path:
-        """The process's own certificate."""
-
-    @property
-    def key(self) -> Path:
-        """The private key for `cert`."""
-
-    @property
-    def peer_certs(self) -> tuple[Path, ...]:
-        """The certificates to pin. If there are none, `cert` is pinned."""
-
-    @property
-    def tls_ca(self) -> Path | None:
-        """The authorities to trust instead of `cert`, if there are no `peer_certs`."""
-
-    @property
-    def trusted_hosts(self) -> tuple[str, ...]:
-        """The hosts, one of which a certificate from `tls_ca` must name."""
-
-    @property
-    def tls_min(self) -> str:
-        """Either "1.2" or "1.3"."""
-
-
-class ServerTlsSettings(TlsSettings, Protocol):
-    """The settings of a process that may generate its own certificate."""
-
-    @property
-    def addr(self) -> Address:
-        """The address to listen on."""
-
-    @property
-    def make_cert(self) -> bool:
-        """Whether the certificate may be generated."""
-
-
 class LinkTlsSettings(NamedTuple):
-    """The `TlsSettings` of a link that trusts other certificates than the node's listener does."""
+    """The settings of a link that trusts other certificates than the node's listener does.
+
+    The configurations of a node and of a witness have the same attributes.
+
+    Attributes:
+        cert: The process's own certificate.
+        key: The private key for `cert`.
+        peer_certs: The certificates to pin. If there are none, `cert` is pinned.
+        tls_ca: The authorities to trust instead of `cert`, if there are no `peer_certs`.
+        trusted_hosts: The hosts, one of which a certificate from `tls_ca` must name.
+        tls_min: The minimum TLS version, either "1.2" or "1.3".
+    """
 
     cert: Path
     key: Path
@@ -113,6 +87,9 @@ class LinkTlsSettings(NamedTuple):
     tls_ca: Path | None
     trusted_hosts: tuple[str, ...]
     tls_min: str
+
+
+TlsSettings: TypeAlias = "Config | WitnessConfig | LinkTlsSettings"
 
 
 class TlsState(NamedTuple):
@@ -351,7 +328,7 @@ def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> b
         return False
 
 
-def ensure_certificate(config: ServerTlsSettings) -> bool:
+def ensure_certificate(config: Config | WitnessConfig) -> bool:
     """Generate the certificate and key if that is allowed and both are missing.
 
     A file lock makes two nodes that start in the same directory share one pair of files.
