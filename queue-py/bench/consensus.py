@@ -82,12 +82,12 @@ class QueueReplication:
 
     def propose(self, drafts: tuple[replication.Draft, ...]) -> int:
         """Replicate records until they commit, and return the first sequence number."""
-        accepted = self.nodes[0].propose(0, drafts, self.now_ms)
-        assert isinstance(accepted, replication.Accepted)
-        self.apply_effects(0, accepted.effects)
+        [first], effects = self.nodes[0].propose_all([(0, drafts)], self.now_ms)
+        assert first
+        self.apply_effects(0, effects)
         self.deliver_all()
-        assert self.committed >= accepted.first
-        return accepted.first
+        assert self.committed >= first
+        return first
 
     def produce(self, count: int) -> int:
         """Store `count` messages and return the first sequence number."""

@@ -88,7 +88,7 @@ core = Replicator(config, states, restored_ms, now_ms)  # states come from the l
 
 effects = core.receive_all(sender, incarnation, messages, now_ms)  # for each frame
 effects = core.tick(now_ms)                                        # every 50 ms
-effects = core.propose(partition, drafts, now_ms).effects          # for client requests
+_, effects = core.propose_all([(partition, drafts)], now_ms)       # for client requests
 
 log.write(effects.persist)  # when it is synced, call core.on_durable(effects.batch, now_ms)
 send(effects.send)          # then handle the other effects in the order given in step.py
@@ -102,7 +102,6 @@ from message_queue.core.replication.replicator import Replicator
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
     NEVER_MS,
-    Accepted,
     AckDraft,
     Committed,
     CoreEvent,
@@ -120,7 +119,6 @@ from message_queue.core.replication.step import (
 
 __all__ = [
     "NEVER_MS",
-    "Accepted",
     "AckDraft",
     "ChangeAccepted",
     "Committed",

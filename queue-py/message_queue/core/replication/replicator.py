@@ -58,7 +58,6 @@ from message_queue.core.replication.reachability import Reachability
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
-    Accepted,
     Draft,
     Effects,
     NotLeader,
@@ -286,26 +285,14 @@ class Replicator:
         self._on_peer_lost(peer)
         return self._end(effects)
 
-    def propose(
-        self, partition: int, drafts: tuple[Draft, ...], now_ms: int
-    ) -> Accepted | NotLeader:
-        """Replicate drafts as one atomic batch.
-
-        The caller should collect a partition's drafts and call this once per event loop iteration.
-        The new puts count as held immediately, but must not be delivered before they are
-        `Committed`.
-        """
-        [first], effects = self.propose_all([(partition, drafts)], now_ms)
-        return (
-            Accepted(self.epoch(partition), first, effects)
-            if first
-            else self._not_leader(partition)
-        )
-
     def propose_all(
         self, batches: Sequence[tuple[int, tuple[Draft, ...]]], now_ms: int
     ) -> tuple[list[int], Effects]:
         """Replicate one batch for each of several partitions, in a single step.
+
+        Each batch is atomic. Its drafts get consecutive sequence numbers in the current epoch, and
+        a run gets one for each body. The new puts count as held immediately, but must not be
+        delivered before they are `Committed`.
 
         Returns:
             The first sequence number of each batch, and the effects. The number is 0 if this node
@@ -428,7 +415,8 @@ class Replicator:
         addresses and IDs that the nodes have announced.
         """
         if not self.may_serve(RING_PARTITION, now_ms):
-            return self._not_leader(RING_PARTITION)
+            leader = self.leader(RING_PARTITION)
+            return NotLeader(None if leader == self.config.node else leader)
         effects = self._begin(now_ms)
         result = self._ring_coordinator.change(request, announced)
         if isinstance(result, ChangeRejected):
@@ -436,10 +424,6 @@ class Replicator:
         return ChangeAccepted(result.version, self._end(effects))
 
     # Internals
-
-    def _not_leader(self, partition: int) -> NotLeader:
-        leader = self.leader(partition)
-        return NotLeader(None if leader == self.config.node else leader)
 
     def _begin(self, now_ms: int) -> Effects:
         """Start a step: advance the clocks and return the step's empty effects."""

@@ -132,18 +132,6 @@ class SetDraft(Struct, frozen=True):
 Draft = PutDraft | RunDraft | AckDraft | SetDraft
 
 
-class Accepted(Struct, frozen=True):
-    """The result of a successful proposal.
-
-    The drafts have consecutive sequence numbers from `first` in `epoch`, and a run has one for each
-    body. They are committed when `Committed.upto` reaches the last of them.
-    """
-
-    epoch: int
-    first: int
-    effects: Effects
-
-
 class NotLeader(Struct, frozen=True):
     """The result of a proposal that certainly had no effect, because this node is not serving.
 

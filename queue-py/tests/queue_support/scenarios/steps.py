@@ -10,7 +10,6 @@ from message_queue.core.messages import (
     HeartbeatReply,
 )
 from message_queue.core.replication import (
-    Accepted,
     AckDraft,
     ChangeAccepted,
     Join,
@@ -272,13 +271,13 @@ class Steps(Cluster):
         self.outcomes[operation] = "refused"
         if core is None:
             return None
-        accepted = core.propose(PARTITION, drafts, self.now_ms)
-        if not isinstance(accepted, Accepted):
+        [first], effects = core.propose_all([(PARTITION, drafts)], self.now_ms)
+        if not first:
             return None
         del self.outcomes[operation]
-        self.pending[operation] = (i, accepted.epoch, accepted.first + len(drafts) - 1)
-        self.run(i, accepted.effects)
-        return accepted.first
+        self.pending[operation] = (i, core.epoch(PARTITION), first + len(drafts) - 1)
+        self.run(i, effects)
+        return first
 
     def stop(self, i: int) -> None:
         """Make node `i` hand over its leadership, as on SIGTERM."""

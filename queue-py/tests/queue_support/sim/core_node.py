@@ -20,13 +20,11 @@ from message_queue.core.messages import (
     leader_of,
 )
 from message_queue.core.replication import (
-    Accepted,
     AckDraft,
     Committed,
     Effects,
     LeadershipAcquired,
     LeadershipLost,
-    NotLeader,
     PartitionState,
     Replicator,
     RunDraft,
@@ -312,29 +310,26 @@ class SimNode:
         if self.core is None:
             reply.resolve(("moved", None))
             return
-        outcome = self.core.propose(partition, drafts, self.host.now_ms())
-        match outcome:
-            case NotLeader(leader):
-                reply.resolve(("moved", leader))
-            case Accepted(epoch, first, effects):
-                record = effects.persist[0]
-                assert isinstance(record, AppendRecord)
-                for entry in record.entries:
-                    if isinstance(entry, Ack):
-                        for target_epoch, low, high in entry.targets:
-                            for seq in range(low, high + 1):
-                                self.ready[partition].pop((target_epoch, seq), None)
-                last = (
-                    first
-                    + sum(
-                        len(draft.bodies) if isinstance(draft, RunDraft) else 1 for draft in drafts
-                    )
-                    - 1
-                )
-                self.waiting.setdefault(partition, []).append(
-                    (epoch, last, response(epoch, first), reply)
-                )
-                self.run(effects)
+        [first], effects = self.core.propose_all([(partition, drafts)], self.host.now_ms())
+        if not first:
+            leader = self.core.leader(partition)
+            reply.resolve(("moved", None if leader == self.core.config.node else leader))
+            return
+        epoch = self.core.epoch(partition)
+        record = effects.persist[0]
+        assert isinstance(record, AppendRecord)
+        for entry in record.entries:
+            if isinstance(entry, Ack):
+                for target_epoch, low, high in entry.targets:
+                    for seq in range(low, high + 1):
+                        self.ready[partition].pop((target_epoch, seq), None)
+        last = (
+            first
+            + sum(len(draft.bodies) if isinstance(draft, RunDraft) else 1 for draft in drafts)
+            - 1
+        )
+        self.waiting.setdefault(partition, []).append((epoch, last, response(epoch, first), reply))
+        self.run(effects)
 
     def produce(self, partition: int, bodies: tuple[str, ...], reply: Any) -> None:
         def ids(epoch: int, first: int) -> list[str]:

@@ -30,7 +30,6 @@ from message_queue.core.operations import (
     ack_statuses_decoder,
 )
 from message_queue.core.replication import (
-    Accepted,
     Committed,
     LeadershipAcquired,
     LeadershipLost,
@@ -152,15 +151,15 @@ class DeliveryNode(SimNode):
             machine.on_proposed(batched, 0, now_ms)
             self.process_results(partition)
             return
-        outcome = self.core.propose(partition, drafts, self.host.now_ms())
-        if not isinstance(outcome, Accepted):
+        [first], effects = self.core.propose_all([(partition, drafts)], self.host.now_ms())
+        if not first:
             machine.on_rejected(batched, now_ms)
             self.send_responses(machine)
             return
-        record = outcome.effects.persist[0]
+        record = effects.persist[0]
         assert isinstance(record, AppendRecord)
-        machine.on_proposed(batched, outcome.first, now_ms)
-        self.run(outcome.effects)
+        machine.on_proposed(batched, first, now_ms)
+        self.run(effects)
 
     def render(self, partition: int, leased: list[Leased]) -> list[dict[str, Any]]:
         entries = flatten_entries(leased)

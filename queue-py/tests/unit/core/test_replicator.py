@@ -40,10 +40,8 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import (
     NEVER_MS,
-    Accepted,
     AckDraft,
     Effects,
-    NotLeader,
     PartitionState,
     PutDraft,
     ReplicationConfig,
@@ -315,9 +313,8 @@ def test_leader_serves_only_while_its_lease_is_valid() -> None:
     assert harness.core.may_serve(PARTITION, harness.now_ms)
     # The leader stops 60 ms before the end of its 600 ms lease, to allow for clock drift.
     assert not harness.core.may_serve(PARTITION, harness.now_ms + 541)
-    assert isinstance(
-        harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms + 541), NotLeader
-    )
+    batch = (PARTITION, (PutDraft(b"", b"x"),))
+    assert harness.core.propose_all([batch], harness.now_ms + 541)[0] == [0]
 
 
 def test_leadership_acquired_and_lost_in_one_step_is_not_reported() -> None:
@@ -339,12 +336,12 @@ def test_leader_does_not_serve_before_majority_has_seal() -> None:
 def test_commit_needs_a_majority_of_durable_copies() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
-    accepted = harness.core.propose(
-        PARTITION, (PutDraft(b"", b"x"), AckDraft(((EPOCH_A, 1, 1),))), harness.now_ms
+    [first_seq], effects = harness.core.propose_all(
+        [(PARTITION, (PutDraft(b"", b"x"), AckDraft(((EPOCH_A, 1, 1),))))], harness.now_ms
     )
-    assert isinstance(accepted, Accepted)
-    assert (accepted.epoch, accepted.first) == (harness.epoch, 1)
-    assert [to for to, message in accepted.effects.send if isinstance(message, Append)] == [0]
+    assert first_seq
+    assert (harness.core.epoch(PARTITION), first_seq) == (harness.epoch, 1)
+    assert [to for to, message in effects.send if isinstance(message, Append)] == [0]
     assert not harness.receive(0, AppendReply(PARTITION, harness.epoch, 2, False)).committed, (
         "the leader's copy is not durable yet"
     )
@@ -357,10 +354,12 @@ def test_unneeded_follower_is_spare_under_load() -> None:
     harness.receive(2, AppendReply(PARTITION, harness.epoch, 0, False))
 
     def propose_and_get_spare() -> list[int]:
-        accepted = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
-        assert isinstance(accepted, Accepted)
-        assert [to for to, _ in accepted.effects.send] == [0, 2], "both followers still get it"
-        return list(accepted.effects.spare)
+        [first_seq], effects = harness.core.propose_all(
+            [(PARTITION, (PutDraft(b"", b"x"),))], harness.now_ms
+        )
+        assert first_seq
+        assert [to for to, _ in effects.send] == [0, 2], "both followers still get it"
+        return list(effects.spare)
 
     def commit_with(*peers: int, upto: int) -> None:
         for peer in peers:
@@ -382,9 +381,11 @@ def test_unneeded_follower_is_spare_under_load() -> None:
 def test_append_is_committed_once_a_majority_has_its_last_record() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
-    accepted = harness.core.propose(PARTITION, (RunDraft(b"", (b"a", b"b")),), harness.now_ms)
-    assert isinstance(accepted, Accepted)
-    append = accepted.effects.send[0][1]
+    [first_seq], effects = harness.core.propose_all(
+        [(PARTITION, (RunDraft(b"", (b"a", b"b")),))], harness.now_ms
+    )
+    assert first_seq
+    append = effects.send[0][1]
     assert isinstance(append, Append)
     harness.sync()
     for upto in (1, 2):
@@ -404,9 +405,9 @@ def test_run_is_one_entry_with_one_seq_per_put() -> None:
         RunDraft(b"n", (b"c",)),
         RunDraft(b"m", (b"d", b"e")),
     )
-    accepted = harness.core.propose(PARTITION, drafts, harness.now_ms)
-    assert isinstance(accepted, Accepted)
-    (append,) = [message for _, message in accepted.effects.send if isinstance(message, Append)]
+    [first_seq], effects = harness.core.propose_all([(PARTITION, drafts)], harness.now_ms)
+    assert first_seq
+    (append,) = [message for _, message in effects.send if isinstance(message, Append)]
     first, ack, single, last = append.entries
     assert isinstance(first, Puts)
     assert isinstance(last, Puts)
@@ -423,9 +424,8 @@ def test_run_is_one_entry_with_one_seq_per_put() -> None:
         commit.upto
         for commit in harness.receive(0, AppendReply(PARTITION, harness.epoch, 7, False)).committed
     ] == [7]
-    next_proposal = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
-    assert isinstance(next_proposal, Accepted)
-    assert next_proposal.first == 8
+    batch = (PARTITION, (PutDraft(b"", b"x"),))
+    assert harness.core.propose_all([batch], harness.now_ms)[0] == [8]
 
 
 def test_run_is_stored_although_its_first_put_was_acked() -> None:
