@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -30,6 +30,10 @@ import msgspec
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.records import Record
+
+if TYPE_CHECKING:
+    from mesi_cache.storage.database.file_store import SqliteStore
+    from mesi_cache.storage.origin.origin_store import OriginStore
 
 T = TypeVar("T")
 LastUses = Mapping[str, int]
@@ -86,7 +90,7 @@ def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[list[T], 
 
 
 async def first_keys(records: dict[str, Record], prefix: str, after: str, limit: int) -> list[str]:
-    """Select keys as `Store.list_keys` does, and let the event loop serve clients meanwhile."""
+    """Select keys like `MemoryStore.list_keys`, and let the event loop serve clients meanwhile."""
     keys, values = list(records), list(records.values())
     after = max(after, LAST_RESERVED_KEY)
     selected: list[str] = []
@@ -199,110 +203,24 @@ class StorageListener:
         """Stop the node after a failed write or sync. Acknowledged writes may not be durable."""
 
 
-class Store(Protocol):
-    """A backing store. Its methods run on the event loop. Calls to `save` never overlap."""
+Store: TypeAlias = "MemoryStore | SqliteStore | OriginStore"
+"""A backing store. All three have the methods of `MemoryStore`, which run on the event loop.
 
-    @property
-    def outage_reason(self) -> str:
-        """The reason why the store is unavailable, or "" if it is available."""
-
-    @property
-    def warnings(self) -> Sequence[str]:
-        """Descriptions of settings or failures that weaken the store's durability."""
-
-    @property
-    def pending_count(self) -> int:
-        """The number of keys that are stored locally until the origin accepts them."""
-
-    @property
-    def has_records(self) -> bool:
-        """Whether this node stores anything about any key."""
-
-    @property
-    def is_lagging(self) -> bool:
-        """Whether a recently saved record has not reached the origin yet."""
-
-    @property
-    def needs_save(self) -> bool:
-        """Whether `save` has work to do even if nothing was written."""
-
-    @property
-    def needs_sweep(self) -> bool:
-        """Whether `save` would remove expired values or excess tombstones."""
-
-    def track_sizes(self) -> deque[SizeChange]:
-        """Return a queue with the size of every value. This blocks on disk I/O.
-
-        From then on, the store appends each change that is not a record passed to `save`.
-        """
-
-    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
-        """Return the records of `keys`, with None for keys that never existed."""
-
-    async def save(self, batch: SaveBatch) -> None:
-        """Store `batch` durably, and retry earlier writes that are still pending.
-
-        Raises:
-            StoreUnavailableError: The caller must retry the batch.
-        """
-
-    async def has(self, key: str) -> bool:
-        """Return whether the store has a record or a tombstone for `key`."""
-
-    def check_listable(self) -> None:
-        """Raise `ListingUnsupportedError` if the store cannot list all of its keys."""
-
-    async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
-        """Return the first `limit` local keys above `after` that start with `prefix`, sorted.
-
-        Deleted and reserved keys are omitted.
-        """
-
-    async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
-        """Return some of the origin's keys with `prefix`, and the next cursor (None at the end)."""
-
-    async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
-        """Export a page of rows for a handover.
-
-        Args:
-            after: The cursor returned with the previous page, or "" for the first page.
-            select: Selects the keys that belong to the new home.
-
-        Returns:
-            The rows, encoded for `import_page` of the same kind of store, and the next cursor. The
-            cursor is None after the last page.
-        """
-
-    async def read_last_uses(self, keys: Sequence[str]) -> dict[str, int]:
-        """Return the last use of each key for which one is stored."""
-
-    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
-        """Store an exported page durably, skipping keys that already have a record."""
-
-    async def keep_only(self, select: KeySelector, is_needed: Callable[[], bool] = ...) -> None:
-        """Delete every key that `select` does not return, with its idempotency keys.
-
-        The work is done in small parts, and ends early once `is_needed` returns False.
-        """
-
-    async def set_aside(self, directory: Path) -> None:
-        """Copy the local data into `directory` if possible, and then delete all keys."""
-
-    async def set_version_floor(self, version: int) -> None:
-        """Raise the version floor, so that keys without a record get versions above `version`."""
-
-    async def stop(self) -> None:
-        """Close network connections."""
-
-    def read_saved_state(self) -> RestoredState:
-        """Return the deduplication state that was saved before the restart."""
-
-    def close(self) -> None:
-        """Close files. Call this after the event loop has stopped using the store."""
+Calls to `save` never overlap. If one raises `StoreUnavailableError`, the caller must retry its
+batch.
+"""
 
 
 class LocalStore:
-    """The part of the `Store` interface that is constant for a store without an origin."""
+    """The part of a `Store` that is constant if it has no origin.
+
+    Attributes:
+        outage_reason: The reason why the store is unavailable, or "" if it is available.
+        pending_count: The number of keys that are stored locally until the origin accepts them.
+        is_lagging: Whether a recently saved record has not reached the origin yet.
+        needs_save: Whether `save` has work to do even if nothing was written.
+        warnings: Descriptions of settings or failures that weaken the store's durability.
+    """
 
     outage_reason = ""
     pending_count = 0
@@ -342,7 +260,10 @@ class MemoryStore(LocalStore):
         return bool(heap) and heap[0][0] < self._cluster_ms() - EXPIRY_GRACE_MS
 
     def track_sizes(self) -> deque[SizeChange]:
-        """Return a queue of size changes, which starts empty like the store."""
+        """Return a queue of size changes, which starts empty like the store.
+
+        From then on, the store appends each change that is not a record passed to `save`.
+        """
         self._size_changes = deque()
         return self._size_changes
 
@@ -395,11 +316,23 @@ class MemoryStore(LocalStore):
         return key in self._records
 
     async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
-        """Return the first `limit` keys above `after` that start with `prefix`, sorted."""
+        """Return the first `limit` keys above `after` that start with `prefix`, sorted.
+
+        Deleted and reserved keys are omitted.
+        """
         return await first_keys(self._records, prefix, after, limit)
 
     async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
-        """Export the page of rows that follows the cursor `after`."""
+        """Export a page of rows for a handover.
+
+        Args:
+            after: The cursor returned with the previous page, or "" for the first page.
+            select: Selects the keys that belong to the new home.
+
+        Returns:
+            The rows, encoded for `import_page` of the same kind of store, and the next cursor. The
+            cursor is None after the last page.
+        """
         if not after:
             # Keys that are created later reach the receiver as writes, or stay with this node.
             self._export_order = sorted(self._records)
@@ -436,7 +369,10 @@ class MemoryStore(LocalStore):
     async def keep_only(
         self, select: KeySelector, is_needed: Callable[[], bool] = lambda: True
     ) -> None:
-        """Delete every key that `select` does not return."""
+        """Delete every key that `select` does not return.
+
+        The work is done in small parts, and ends early once `is_needed` returns False.
+        """
         keys = list(self._records)
         for start in range(0, len(keys), PAGE_SIZE):
             if not is_needed():

@@ -134,7 +134,7 @@ class Loader:
         return records
 
     async def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
-        """Return keys as `Store.list_keys` does, including those that are not saved yet."""
+        """Return keys as `MemoryStore.list_keys` does, including those that are not saved yet."""
         # Take the unsaved keys first, because a save moves keys from there to the store.
         unsaved = await first_keys(self._unsaved.records, prefix, after, limit)
         return sorted({*unsaved, *await self._store.list_keys(prefix, after, limit)})[:limit]

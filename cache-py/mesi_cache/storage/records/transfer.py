@@ -58,7 +58,7 @@ class KeyTransfer:
     async def export_page(
         self, after: str, select: KeySelector
     ) -> tuple[bytes, str | None, dict[str, int]]:
-        """Return the result of `Store.export_page`, and the last uses of the page's keys."""
+        """Return the result of the store's `export_page`, and the last uses of the page's keys."""
         if not after:  # Later writes either do not concern the receiver, or are sent to it.
             await self._checkpoints.save_all()
         keys: list[str] = []
