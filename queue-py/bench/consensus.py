@@ -82,12 +82,12 @@ class QueueReplication:
 
     def propose(self, drafts: tuple[replication.Draft, ...]) -> int:
         """Replicate records until they commit, and return the first sequence number."""
-        accepted = self.nodes[0].propose(0, drafts, self.now_ms)
-        assert isinstance(accepted, replication.Accepted)
-        self.apply_effects(0, accepted.effects)
+        [first], effects = self.nodes[0].propose_all([(0, drafts)], self.now_ms)
+        assert first
+        self.apply_effects(0, effects)
         self.deliver_all()
-        assert self.committed >= accepted.first
-        return accepted.first
+        assert self.committed >= first
+        return first
 
     def produce(self, count: int) -> int:
         """Store `count` messages and return the first sequence number."""
@@ -142,8 +142,8 @@ class Raft:
             if effects.persist is not None:
                 encode(effects.persist)
                 node.persisted(effects.persist.seq, self.now_ms)
-        if node.delivered_index - node.snapshot_index >= 1_000:
-            node.snapshot_taken(node.delivered_index, b"", 100)
+        if node.state.delivered_index - node.state.log.snapshot.index >= 1_000:
+            node.snapshot_taken(node.state.delivered_index, b"", 100)
 
     def deliver_all(self) -> None:
         """Deliver messages until none are left."""
@@ -159,7 +159,7 @@ class Raft:
         assert isinstance(accepted, raft.Accepted)
         self.flush(1)
         self.deliver_all()
-        assert self.nodes[1].delivered_index >= accepted.last_index
+        assert self.nodes[1].state.delivered_index >= accepted.last_index
 
     def produce(self, count: int) -> int:
         """Store `count` messages and return the first sequence number."""

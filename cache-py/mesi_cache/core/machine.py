@@ -27,7 +27,12 @@ from mesi_cache.core.cache.controller import HOME_UNRESPONSIVE, CacheController
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.directory.controller import Directory
-from mesi_cache.core.directory.idempotency import MAX_ENTRIES, IdempotencyRow, IdempotencyTable
+from mesi_cache.core.directory.idempotency import (
+    BACKUP_FACTOR,
+    MAX_ENTRIES,
+    IdempotencyRow,
+    IdempotencyTable,
+)
 from mesi_cache.core.directory.outcomes import KeyFilter
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.join_backups import JoinBackups
@@ -190,8 +195,7 @@ class Machine:
         directory.backup_block_reason = (
             replication.follower_block_reason if is_replicating else None
         )
-        # A backup records the idempotency keys of other homes in addition to its own.
-        directory.idempotency.max_entries = MAX_ENTRIES * (2 if is_replicating else 1)
+        directory.idempotency.max_entries = MAX_ENTRIES * (BACKUP_FACTOR if is_replicating else 1)
 
     def _other_members(self, members: Members) -> list[str]:
         """Return the members that may hold copies granted by this home or by a lost one."""
@@ -509,16 +513,15 @@ class Machine:
 
     # --- Backups and failover ---
 
-    def start(self, step: Step, connected: Collection[str] = (), lease_ms: float = 0.0) -> None:
+    def start(self, step: Step, lease_ms: float = 0.0) -> None:
         """Start to exchange heartbeats. A cluster without backups works without this call.
 
         Args:
             step: The current step.
-            connected: The members that are known to be running.
             lease_ms: The longest lease that this member may have granted before a restart.
         """
         self._earlier_leases_ms = max(lease_ms, self.settings.member_lease_ms)
-        self._start_replication(step, connected)
+        self._start_replication(step, ())
 
     def _start_replication(self, step: Step, connected: Collection[str]) -> None:
         if self._earlier_leases_ms is not None and not self._suspensions:

@@ -39,7 +39,7 @@ STUCK_WORK = re.compile(" has held |^Leases expire")
 
 
 def holder_of(item: Leased) -> str | None:
-    """Return the name of a lease's consumer. Nodes of 0.6.0 do not pass it on."""
+    """Return the name of a lease's consumer, if it has one."""
     return (item.ticket.name or None) if item.ticket is not None else None
 
 

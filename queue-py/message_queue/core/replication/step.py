@@ -132,18 +132,6 @@ class SetDraft(Struct, frozen=True):
 Draft = PutDraft | RunDraft | AckDraft | SetDraft
 
 
-class Accepted(Struct, frozen=True):
-    """The result of a successful proposal.
-
-    The drafts have consecutive sequence numbers from `first` in `epoch`, and a run has one for each
-    body. They are committed when `Committed.upto` reaches the last of them.
-    """
-
-    epoch: int
-    first: int
-    effects: Effects
-
-
 class NotLeader(Struct, frozen=True):
     """The result of a proposal that certainly had no effect, because this node is not serving.
 
@@ -168,18 +156,23 @@ class ReadRequest(Struct, frozen=True):
     """The other puts that the peer has requested, which this node does not hold."""
 
 
-class Committed(Struct, frozen=True):
+class _EpochNotice(Struct, frozen=True):
+    """The first fields of each notice about one epoch of a partition."""
+
+    partition: int
+    epoch: int
+
+
+class Committed(_EpochNotice, frozen=True):
     """A notice that records 1 to `upto` of an epoch are durable on a majority.
 
     The node can now respond to their clients and deliver their messages.
     """
 
-    partition: int
-    epoch: int
     upto: int
 
 
-class LeadershipAcquired(Struct, frozen=True):
+class LeadershipAcquired(_EpochNotice, frozen=True):
     """A notice that this node now leads a partition.
 
     The node must rebuild the delivery machine from the held puts and settings in `PartitionState`.
@@ -188,20 +181,16 @@ class LeadershipAcquired(Struct, frozen=True):
     `leases` is the last `ConsumerLeases` payload received from the previous leader, or empty.
     """
 
-    partition: int
-    epoch: int
     leases: bytes
 
 
-class LeadershipLost(Struct, frozen=True):
+class LeadershipLost(_EpochNotice, frozen=True):
     """A notice that this node no longer leads an epoch.
 
     Uncommitted proposals have an unknown outcome (`"definite": false`). If `clean` is set, no
     proposal was in flight.
     """
 
-    partition: int
-    epoch: int
     clean: bool
 
 
@@ -479,15 +468,13 @@ class DeferredReply(Struct, frozen=True, gc=False):
 
 
 @final
-class OwnWrite(Struct, frozen=True):
+class OwnWrite(_EpochNotice, frozen=True):
     """A local write that counts toward a majority once it is durable.
 
     `upto` is -1 for this node's own vote, 0 for its seal, and otherwise the last sequence number
     written.
     """
 
-    partition: int
-    epoch: int
     upto: int
 
 
