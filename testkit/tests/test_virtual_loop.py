@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
 from random import Random
 
@@ -91,4 +92,5 @@ def test_run_closes_the_tasks_that_its_cleanup_creates() -> None:
         await asyncio.sleep(1)
 
     run_virtually(main, Random(1))
-    assert cleanup.cr_frame is None  # Otherwise, Python would warn that it was never awaited.
+    # Otherwise, Python would warn that the coroutine was never awaited.
+    assert inspect.getcoroutinestate(cleanup) == inspect.CORO_CLOSED

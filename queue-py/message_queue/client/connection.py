@@ -25,7 +25,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any
 
 from websockets.frames import CloseCode
 
@@ -43,6 +43,9 @@ from message_queue.vendor.nodekit.client.settings import Settings
 from message_queue.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from message_queue.vendor.nodekit.formats.json_codec import encode
 from message_queue.vendor.nodekit.system.tasks import set_result_if_pending, wait_for_event
+
+if TYPE_CHECKING:
+    from message_queue.client.subscription import Subscription
 
 log = logging.getLogger(__name__)
 
@@ -63,21 +66,6 @@ _TEMPORARY_STATUSES = (503, *NO_ROOM_STATUSES)
 _NO_OWNER, _FORWARDS, _OWNS = range(3)
 
 
-class RoutedSubscription(Protocol):
-    """The part of a subscription that the connection uses."""
-
-    partition: int
-
-    def follow(self, link: Link) -> None:
-        """Move the subscription to `link`, unless it is already there."""
-
-    def on_item(self, item: Reply, leased_ms: int) -> None:
-        """Handle a delivery that was sent after `leased_ms`, or the subscription's rejection."""
-
-    def fail(self, error: QueueError) -> None:
-        """End the subscription with an error."""
-
-
 @dataclass(slots=True, eq=False)
 class _Route:
     """The way to one partition."""
@@ -87,7 +75,7 @@ class _Route:
     open_link: Link | None = None
     """The same as `link` if a new request may be sent on it immediately, or else None."""
     waiting: deque[PendingRequest] = field(default_factory=deque)
-    subscriptions: list[RoutedSubscription] = field(default_factory=list)
+    subscriptions: list[Subscription] = field(default_factory=list)
     avoided: dict[Link, float] = field(default_factory=dict)
     """The time until which each link that recently responded with 503 is avoided."""
 
@@ -351,14 +339,14 @@ class StreamConnection:
 
     # --- Subscriptions ----------------------------------------------------------------------------
 
-    def add_subscription(self, subscription: RoutedSubscription) -> None:
+    def add_subscription(self, subscription: Subscription) -> None:
         """Keep a subscription on the best link for its partition."""
         route = self._routes.get(subscription.partition) or self._add_route(subscription.partition)
         route.subscriptions.append(subscription)
         self._update(route)
         self.ticker.start()
 
-    def remove_subscription(self, subscription: RoutedSubscription) -> None:
+    def remove_subscription(self, subscription: Subscription) -> None:
         """Stop routing a subscription that has ended."""
         self._routes[subscription.partition].subscriptions.remove(subscription)
 
@@ -522,7 +510,7 @@ class StreamConnection:
         """Pass deliveries and errors to their subscriptions, and resume the blocked routes."""
         for item in items:
             cid = item.cid if item.subscription is None else item.subscription
-            subscription = cast("RoutedSubscription | None", link.subscriptions.get(cid or 0))
+            subscription = link.subscriptions.get(cid or 0)
             if subscription is None:
                 if item.messages is not None:
                     self._on_stray_delivery(item)

@@ -18,18 +18,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Coroutine
-from typing import Any, Protocol
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from message_queue.client._interruptions import MAX_UNCOUNTED_DELIVERIES
 from message_queue.client._reasons import reason_fields
-from message_queue.client._retries import RetryMonitor, backoff_ms
-from message_queue.client.connection import StreamConnection
+from message_queue.client._retries import backoff_ms
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
+
+if TYPE_CHECKING:
+    from message_queue.client.subscription import Subscription
 
 log = logging.getLogger(__name__)
 
@@ -59,57 +61,6 @@ class DeliveryFields(msgspec.Struct, frozen=True):
 delivered_decoder = msgspec.json.Decoder(DeliveryFields)
 
 
-class DeliverySession(Protocol):
-    """The part of `Session` that a delivery uses."""
-
-    connection: StreamConnection
-    held: dict[str, Delivery]
-    retry_monitor: RetryMonitor
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether the session belongs to a parent process."""
-
-    @property
-    def is_usable(self) -> bool:
-        """Whether the session can still send anything."""
-
-    def request(self, partition: int, item: dict[str, Any]) -> Coroutine[Any, Any, Reply]:
-        """Send an item, and return its response."""
-
-    def mark_finished(self, delivery: Delivery) -> None:
-        """Record that the client no longer holds a message."""
-
-    def settle_in_background(self, op: str, delivery: Delivery, **fields: Any) -> None:
-        """Settle a message without waiting for the response."""
-
-    def handle_cancellation(self, delivery: Delivery, reason: str = "") -> None:
-        """Give a message back to its queue after its processing was canceled."""
-
-
-class DeliverySource(Protocol):
-    """The part of `Subscription` that a delivery uses."""
-
-    partition: int
-    visibility_ms: int
-    retry_delay_s: float
-    overlaps_acks: bool
-
-    @property
-    def session(self) -> DeliverySession:
-        """The session that the subscription belongs to."""
-
-    def free_slot(self) -> None:
-        """Record that a message was settled, which frees one credit."""
-
-    @property
-    def can_continue(self) -> bool:
-        """Whether the next job can start after one more overlapped ack."""
-
-    def track_ack(self, confirmation: Coroutine[Any, Any, None]) -> None:
-        """Run the wait for an overlapped ack's response in the background."""
-
-
 class DeliveryBatch:
     """Messages that were delivered together, with one receipt for all of them.
 
@@ -117,7 +68,7 @@ class DeliveryBatch:
     ack. Otherwise, it acks each message separately.
     """
 
-    def __init__(self, subscription: DeliverySource, receipt: str, count: int) -> None:
+    def __init__(self, subscription: Subscription, receipt: str, count: int) -> None:
         self._subscription = subscription
         self._receipt = receipt
         self._count = count
@@ -155,7 +106,7 @@ class Delivery:
     def __init__(
         self,
         fields: DeliveryFields,
-        subscription: DeliverySource,
+        subscription: Subscription,
         batch: DeliveryBatch | None,
         leased_ms: int,
     ) -> None:

@@ -18,6 +18,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from message_queue.client.errors import (
     QueueError,
@@ -26,7 +27,7 @@ from message_queue.client.errors import (
     WrongService,
     from_node_error,
 )
-from message_queue.client.link import HandshakeRejected, Link, LinkListener, NotHttp
+from message_queue.client.link import HandshakeRejected, Link, NotHttp
 from message_queue.vendor.nodekit.client import review
 from message_queue.vendor.nodekit.client.errors import as_misconfiguration, describe_error
 from message_queue.vendor.nodekit.client.failover.race import CONNECT_TIMEOUT_S, late_at_s
@@ -36,6 +37,9 @@ from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Health, Node
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
+
+if TYPE_CHECKING:
+    from message_queue.client.connection import StreamConnection
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +107,7 @@ class Dialer:
     def __init__(
         self,
         group: NodeGroup,
-        listener: LinkListener,
+        listener: StreamConnection,
         on_link: Callable[[Link, Link | None], None],
         on_failure: Callable[[QueueError | None], None],
     ) -> None:

@@ -13,7 +13,10 @@ therefore linger too, and all links then send together. A slow node does not del
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from message_queue.client.link import Link
 
 LINGER_S: Final = 0.02
 """How long after a frame its response is awaited. It exceeds the usual duration of a commit."""
@@ -22,48 +25,41 @@ RESUME_ITERATIONS: Final = 2
 calls reach the links. Each passes through the task of its line (see `_producing.py`)."""
 
 
-class Flushable(Protocol):
-    """The part of `Link` that the scheduler uses."""
-
-    def flush(self) -> None:
-        """Send the collected items."""
-
-
 class FlushScheduler:
     """The scheduler that decides when each link of a client sends its collected items."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Flushable, None] = {}
+        self._waiting: dict[Link, None] = {}
         """An ordered set of the links that have items to send."""
-        self._deadlines: dict[Flushable, float] = {}
+        self._deadlines: dict[Link, float] = {}
         """Until when each link lingers that has had no response since its latest requests."""
-        self._shared_deadlines: dict[Flushable, float] = {}
+        self._shared_deadlines: dict[Link, float] = {}
         """Those of `_deadlines` that apply to all links."""
-        self._slow: set[Flushable] = set()
+        self._slow: set[Link] = set()
         """The links whose node has missed a deadline and has not met one since."""
         self._handle: asyncio.Handle | None = None
         self._iterations_to_wait = 0
         self._due_s = 0.0
         """When `_handle` runs, or 0 if it runs in the next event loop iteration."""
 
-    def is_idle(self, link: Flushable) -> bool:
+    def is_idle(self, link: Link) -> bool:
         """Return whether a link has no items to send, and no other link makes it linger."""
         return link not in self._waiting and not self._shared_deadlines
 
-    def add(self, link: Flushable) -> None:
+    def add(self, link: Link) -> None:
         """Flush a link as soon as it need not linger."""
         if link not in self._waiting:
             self._waiting[link] = None
             self._schedule()
 
-    def remove(self, link: Flushable) -> None:
+    def remove(self, link: Link) -> None:
         """Forget a closed link."""
         self._waiting.pop(link, None)
         self.on_response(link)
         self._slow.discard(link)
 
-    def on_requests_sent(self, link: Flushable, count: int) -> None:
+    def on_requests_sent(self, link: Link, count: int) -> None:
         """Start lingering, because a link has sent requests."""
         if link in self._deadlines:
             self._slow.add(link)
@@ -72,7 +68,7 @@ class FlushScheduler:
         if count > 1 and link not in self._slow:
             self._shared_deadlines[link] = self._deadlines[link]
 
-    def on_response(self, link: Flushable) -> None:
+    def on_response(self, link: Link) -> None:
         """Stop lingering for a link.
 
         Call this after the callers' futures are resolved. The callers then resume before the flush,
@@ -89,7 +85,7 @@ class FlushScheduler:
             self._slow.add(link)
         self._schedule()
 
-    def _due_times_s(self) -> dict[Flushable, float]:
+    def _due_times_s(self) -> dict[Link, float]:
         """Return until when each waiting link lingers."""
         shared_s = max(self._shared_deadlines.values(), default=0.0)
         return {link: max(self._deadlines.get(link, 0.0), shared_s) for link in self._waiting}

@@ -22,7 +22,7 @@ import re
 import socket
 import time
 from contextlib import suppress
-from typing import Protocol, cast
+from typing import TYPE_CHECKING, cast
 from urllib.parse import quote
 
 import msgspec
@@ -34,7 +34,6 @@ from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
 from message_queue.client._deadlines import TICK_S
-from message_queue.client.flushing import FlushScheduler
 from message_queue.client.items import (
     PendingRequest,
     Reply,
@@ -46,6 +45,10 @@ from message_queue.vendor.nodekit.client.nodes import Node
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.transport.connecting import open_connection
 from message_queue.vendor.nodekit.client.transport.receiver import Receiver
+
+if TYPE_CHECKING:
+    from message_queue.client.connection import StreamConnection
+    from message_queue.client.subscription import Subscription
 
 log = logging.getLogger(__name__)
 
@@ -90,27 +93,6 @@ class NotHttp(ConnectionAbortedError):
     """The server responded to `GET /stream` in another protocol."""
 
 
-class CreditSource(Protocol):
-    """The part of a subscription that a link uses."""
-
-    visibility_ms: int
-
-    def take_credit_item(self) -> bytes | None:
-        """Return an item with the credit that was freed since the last call, or None."""
-
-
-class LinkListener(Protocol):
-    """The receiver of a link's events."""
-
-    flush_scheduler: FlushScheduler
-
-    def on_items(self, link: Link, items: list[Reply]) -> None:
-        """Handle the items of a frame, except for the responses to pending requests."""
-
-    def on_change(self, link: Link) -> None:
-        """Handle a link that was lost, became late or recovered, or has reported new owners."""
-
-
 class Link(Receiver):
     """A WebSocket connection to `/stream`. Create it with `open`.
 
@@ -129,7 +111,7 @@ class Link(Receiver):
         echoed_ms: The monotonic time at which the latest answered ping was sent.
     """
 
-    def __init__(self, node: Node, listener: LinkListener) -> None:
+    def __init__(self, node: Node, listener: StreamConnection) -> None:
         self.node = node
         self.token = node.token.get()
         self.address = ""
@@ -137,7 +119,7 @@ class Link(Receiver):
         self.max_frame_bytes = MAX_FRAME_BYTES
         self.gathers_acks = False
         self.pending: dict[int, PendingRequest] = {}
-        self.subscriptions: dict[int, CreditSource] = {}
+        self.subscriptions: dict[int, Subscription] = {}
         self.is_late = self.is_lost = False
         self.close_code: int | None = None
         self.frames = 0

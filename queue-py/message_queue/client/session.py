@@ -8,11 +8,11 @@ import secrets
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from message_queue.client._producing import Producer
 from message_queue.client._retries import RetryMonitor
-from message_queue.client.connection import RoutedSubscription, StreamConnection
+from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
@@ -22,6 +22,9 @@ from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from message_queue.vendor.nodekit.client.settings import Settings
 
+if TYPE_CHECKING:
+    from message_queue.client.subscription import Subscription
+
 log = logging.getLogger("message_queue.client")
 
 CLOSE_TIMEOUT_S = 5.0
@@ -30,15 +33,6 @@ UNSUBSCRIBE_TIMEOUT_S = 3.0
 """How long `close` waits for the deliveries in transit to be returned."""
 MAX_INTERRUPTED_IDS = 10_000
 """Maximum number of IDs of canceled messages to remember."""
-
-
-class OpenSubscription(RoutedSubscription, Protocol):
-    """The part of `Subscription` that the session uses."""
-
-    visibility_ms: int
-
-    def close(self) -> None:
-        """Unsubscribe, and return the buffered messages to the queue."""
 
 
 class Session:
@@ -62,7 +56,7 @@ class Session:
         self.retry_monitor = RetryMonitor()
         self._settings = settings
         self._generation = forking.generation()
-        self._subscriptions: list[OpenSubscription] = []
+        self._subscriptions: list[Subscription] = []
         self._has_subscribed = False
         self._producer = Producer(self.connection)
         self._tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
@@ -178,7 +172,7 @@ class Session:
 
     # --- Subscriptions ----------------------------------------------------------------------------
 
-    def add_subscription(self, subscription: OpenSubscription) -> None:
+    def add_subscription(self, subscription: Subscription) -> None:
         """Start a subscription."""
         self.check_usable()
         if self._closing is not None:
@@ -188,7 +182,7 @@ class Session:
         self._subscriptions.append(subscription)
         self.connection.add_subscription(subscription)
 
-    def remove_subscription(self, subscription: OpenSubscription) -> None:
+    def remove_subscription(self, subscription: Subscription) -> None:
         """Stop tracking a closed subscription."""
         self._subscriptions.remove(subscription)
         self.connection.remove_subscription(subscription)
