@@ -282,6 +282,12 @@ class WebSocket(asyncio.Protocol):
         self._on_message = on_message
         """Receives the opcode and payload of each text or binary message once it is parsed."""
         self._on_drained: Callable[[], None] | None = None
+        self._pending_pong: bytes | None = None
+        """The payload of the latest ping that has arrived while the transport's buffer is full.
+
+        Only that ping gets a response (RFC 6455, 5.5.3). A client that sends pings without reading
+        could otherwise grow the buffer without limit.
+        """
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(max_bytes)
         self._heartbeat_s = heartbeat_s
@@ -332,6 +338,8 @@ class WebSocket(asyncio.Protocol):
                 if self._closing:
                     continue
                 self._on_message(opcode, payload)
+            elif opcode == PING and self.is_full:
+                self._pending_pong = payload
             elif opcode == PING:
                 self._send_control(payload, PONG)
             elif opcode == CLOSE:
@@ -388,6 +396,9 @@ class WebSocket(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Record that the transport's buffer has drained, and run the waiting callback."""
         self.is_full = False
+        if self._pending_pong is not None:
+            self._send_control(self._pending_pong, PONG)
+            self._pending_pong = None
         callback, self._on_drained = self._on_drained, None
         if callback is not None:
             callback()
