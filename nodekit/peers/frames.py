@@ -8,6 +8,7 @@ loop iteration in which its last byte arrives.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import cast
 
@@ -39,7 +40,7 @@ class FrameStream(asyncio.Protocol):
         self.on_writable: Callable[[], None] = lambda: None
         self.transport: asyncio.Transport | None = None
         self._on_frame: Callable[[bytes], None] = self._store_frame
-        self._early_frames: list[bytes] = []
+        self._early_frames: deque[bytes] = deque()
         self._echo = echo
         self._on_lost = on_lost
         self._buffer = bytearray()
@@ -55,9 +56,8 @@ class FrameStream(asyncio.Protocol):
     def listen(self, on_frame: Callable[[bytes], None]) -> None:
         """Pass every frame after the first to `on_frame`, starting with those already received."""
         self._on_frame = on_frame
-        early_frames, self._early_frames = self._early_frames, []
-        for payload in early_frames:
-            on_frame(payload)
+        while self._early_frames:
+            on_frame(self._early_frames.popleft())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport."""
@@ -136,7 +136,8 @@ class FrameStream(asyncio.Protocol):
             self.transport.close()
 
     def abort(self) -> None:
-        """Close the connection immediately."""
+        """Close the connection immediately, and discard the frames that were not delivered."""
+        self._early_frames.clear()
         if self.transport is not None:
             self.transport.abort()
 
