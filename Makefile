@@ -38,7 +38,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	bandit security pins wheels shell workflows docs test coverage callers sim mutations teeth exercise story bench bench-environment figures \
+	bandit security pins wheels shell workflows docs test coverage callers sim fuzz mutations teeth exercise story bench bench-environment figures \
 	windows start stop demo pictures playground lab check
 
 help: ## Show this list.
@@ -117,6 +117,11 @@ callers: ## Run the lock client's caller tests of all releases, also under cover
 
 sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [ARGS="--seeds 500"]
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
+
+fuzz: ## Fuzz the network parsers with atheris: [TARGET=websocket] [DURATION_S=600] [ARGS=FILE to replay]
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/fuzz/venv $(REQUIREMENTS) testkit/requirements-fuzz.txt
+	set -e; for target in $(or $(TARGET),websocket multiplexing peers); do \
+	  .run/fuzz/venv/bin/python -m testkit.fuzz $$target -max_total_time=$(or $(DURATION_S),600) $(ARGS); done
 
 mutations: full-environment ## Check that the tests catch deliberate bugs: [SERVICE=lock] [ARGS="mutation-id"]
 	set -e; for directory in $(call directories,$(SERVICE)) $(if $(SERVICE),,nodekit); do .venv/bin/python -m testkit.mutations $$directory $(ARGS); done

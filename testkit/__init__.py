@@ -26,6 +26,7 @@ Modules:
     history: Records the clients' operations.
     checkers: Verifies a history against a consistency model.
     contract: Runs black-box checks of the behavior that all services share.
+    fuzz: Feeds generated input to the network parsers.
     mutations: Applies deliberate bugs, and verifies that the tests catch them.
     visualize: Replays a run step by step in a terminal or a browser.
     playground: Adds controls to that viewer, so that each click plays a step.

@@ -1,0 +1,230 @@
+"""The fuzz target for the queue's `/stream`: its WebSocket frames, and the items in them.
+
+The `kind` of a piece is the first byte of its frame, which has the FIN bit and the opcode.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, NoReturn, cast
+
+import msgspec
+from websockets.frames import Close, CloseCode, Frame, Opcode
+from websockets.protocol import Protocol, Side
+
+from message_queue.api import frames
+from message_queue.api.access import Access
+from message_queue.api.responses import definite_failure
+from message_queue.api.service import Service
+from message_queue.api.stream import Streams
+from message_queue.api.websocket import CLOSE, FrameReader, ProtocolError, WebSocket
+from message_queue.core.ids import format_batch_receipt, message_id, message_uuid, pack_lsn
+from message_queue.core.operations import Operation, Produce, Response, Settle
+from message_queue.metrics import Metrics
+from message_queue.step_scheduler import StepScheduler
+from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
+from testkit.fuzz.harness import (
+    RAW,
+    Case,
+    Outcome,
+    Piece,
+    Splitter,
+    check_same_outcome,
+    run_ready_callbacks,
+    unsplit,
+    upgrade_request,
+)
+
+CODEC = msgspec.json
+MAX_MESSAGE_BYTES = 3000  # The fuzzer's inputs can exceed this.
+_MAX_HEADER_BYTES = 14
+_FINAL = 0x80
+_HEADERS = {
+    "Upgrade": "websocket",
+    "Connection": "Upgrade",
+    "Sec-WebSocket-Version": "13",
+    "Sec-WebSocket-Key": "A" * 22 + "==",
+}
+_UNAVAILABLE = definite_failure("No quorum")
+Message = tuple[int, bytes]
+
+
+def seeds() -> Iterator[Case]:
+    """Yield every kind of item, and every kind of frame."""
+    lsn, body = pack_lsn(2, 7), msgspec.Raw('{"a":[1.5,"é\\n",null]}'.encode())
+    ids = [message_id(1, lsn + offset) for offset in range(9)]
+    batch = {"op": "produce", "queue": "jobs", "messages": [{"body": 1, "headers": {"a": 2}}] * 2}
+    items = [
+        frames.ProduceItem(queue="jobs", body=body, dedupe_id="a", group_id="b", cid=1),
+        frames.PublishItem(topic="news", body=body, headers={"a": msgspec.Raw(b"1")}, cid="two"),
+        batch,
+        frames.AckItem(message_id=message_uuid(ids[0]), receipt="2.1", more=True, cid=3),
+        frames.AckItem(message_ids=ids, receipts=["2.1"] * len(ids), cid=4),
+        frames.AckItem(delivery=format_batch_receipt(1, [(lsn, 3, 2, 1)]), cid=5),
+        frames.NackItem(message_id=ids[0], receipt="2.1", reason="failed", cid=6),
+        frames.ExtendItem(message_id=ids[0], receipt="2.1", visibility_ms=500, cid=7),
+        frames.ReleaseItem(ids[0], "2.1", cid=8),
+        frames.RevokeItem("jobs", consumer=5, received=1, cid=9),
+        [
+            frames.SubscribeItem(10, "jobs", credit=1, prefetch=True, consumer=5),
+            frames.CreditItem(10, credit=2, cid=11),
+            frames.UnsubscribeItem(10, cid=12),
+        ],
+    ]
+    for item in items:
+        yield Case([Piece(_FINAL | Opcode.TEXT, CODEC.encode(item))])
+    text = CODEC.encode([batch])
+    conversation = [
+        Piece(Opcode.TEXT, text[:9]),
+        Piece(_FINAL | Opcode.PING, b"p" * 125),
+        Piece(Opcode.CONT, text[9:20]),
+        Piece(_FINAL | Opcode.CONT, text[20:]),
+        Piece(_FINAL | Opcode.PONG, b""),
+        Piece(_FINAL | Opcode.TEXT, text.ljust(200)),
+        Piece(_FINAL | Opcode.CLOSE, Close(1000, "bye").serialize()),
+    ]
+    yield Case(conversation)
+    yield Case(conversation[:-1], is_stalled=True)
+    yield Case([Piece(RAW, _encode(piece)) for piece in conversation])
+    yield Case([Piece(_FINAL | Opcode.TEXT, text.ljust(MAX_MESSAGE_BYTES))])
+    yield Case([Piece(RAW, b"\x81\xff" + len(text).to_bytes(8) + bytes(4) + text)])
+
+
+def _encode(piece: Piece) -> bytes:
+    """Encode a client's frame. Its mask is fixed, so that a case always has the same traffic."""
+    if piece.kind == RAW:
+        return piece.payload
+    size, mask = len(piece.payload), b"\x01\xfe\x00\x99"
+    length = bytes([0x80 | size]) if size < 126 else b"\xfe" + size.to_bytes(2)
+    masked = int.from_bytes(piece.payload) ^ int.from_bytes((mask * size)[:size])
+    return bytes([piece.kind]) + length + mask + masked.to_bytes(size)
+
+
+async def check(case: Case) -> int:
+    """Compare the frame parser with `websockets`, and then serve the traffic as a stream."""
+    traffic = b"".join(map(_encode, case.pieces))
+    # The two parsers detect some errors at different bytes of a frame, so complete the last frame.
+    padded = traffic + bytes(MAX_MESSAGE_BYTES + 2 * _MAX_HEADER_BYTES)
+    assert _parse(padded) == _parse_with_websockets(padded)
+    whole, whole_responses = await _serve(case, traffic, unsplit)
+    split, split_responses = await _serve(case, traffic, case.split)
+    check_same_outcome(whole, split)
+    assert whole.is_closed or whole_responses == split_responses
+    return len(split.messages) + len(split_responses)
+
+
+def _parse(traffic: bytes) -> list[Message]:
+    """Return the messages up to the first close frame or error."""
+    reader, offset = FrameReader(MAX_MESSAGE_BYTES), 0
+    messages: list[Message] = []
+    with suppress(ProtocolError):
+        while offset < len(traffic) and not (messages and messages[-1][0] == CLOSE):
+            # Never read beyond a frame, because an error discards the messages of the same read.
+            size = reader._needed_bytes - reader._buffered_bytes if reader._parts else 2
+            messages += reader.feed(traffic[offset : offset + max(1, size)])
+            offset += max(1, size)
+    return messages
+
+
+def _parse_with_websockets(traffic: bytes) -> list[Message]:
+    """Return what `_parse` must return."""
+    # The library's own size limit would also count a ping between two fragments.
+    protocol = Protocol(Side.SERVER, max_size=None)
+    protocol.receive_data(traffic)
+    messages: list[Message] = []
+    fragments: list[Frame] = []
+    for frame in cast("list[Frame]", protocol.events_received()):
+        if frame.opcode in (Opcode.PING, Opcode.PONG):
+            messages.append((frame.opcode, bytes(frame.data)))
+        if frame.opcode >= CLOSE:
+            continue
+        fragments.append(frame)
+        payload = b"".join(fragment.data for fragment in fragments)
+        if len(payload) > MAX_MESSAGE_BYTES:
+            return messages
+        if frame.fin:
+            messages.append((fragments[0].opcode, payload))
+            fragments.clear()
+    # The library has no event for a close frame between two fragments, which RFC 6455 allows.
+    if (close := protocol.close_rcvd) is not None:
+        messages.append(
+            (CLOSE, b"" if close.code == CloseCode.NO_STATUS_RCVD else close.serialize())
+        )
+    return messages
+
+
+class _UnavailableNode:
+    """A `Service` that records each operation and fails it. Its queues are empty."""
+
+    def __init__(self) -> None:
+        self.operations: list[Operation] = []
+
+    def begin(self, operation: Operation, done: Callable[[Response], None], *_: bool) -> None:
+        if isinstance(operation, Produce):
+            for message in operation.messages:  # Consumers would receive these bytes unchanged.
+                _load_json(message.body)
+                _load_json(message.headers or b"{}")
+        if not isinstance(operation, Settle):  # The acks of one read are combined by design.
+            self.operations.append(operation)
+        done(_UNAVAILABLE)
+
+    async def execute(self, operation: Operation) -> Response:
+        return _UNAVAILABLE
+
+    async def consume(self, operation: Operation) -> None:
+        await asyncio.Event().wait()
+
+    def consume_now(self, operation: Operation) -> None:
+        return None
+
+
+async def _serve(case: Case, traffic: bytes, split: Splitter) -> tuple[Outcome, list[str]]:
+    """Return the operations that a stream starts, and its responses in sorted order."""
+    node = _UnavailableNode()
+    streams = Streams(cast("Service", node), Metrics(), MAX_MESSAGE_BYTES, StepScheduler())
+    request, transport = upgrade_request(_HEADERS)
+    request[COMMON_HEADERS] = ()
+    handler = asyncio.create_task(streams.serve(request, Access()))
+    await run_ready_callbacks()
+    reader = cast("WebSocket", transport.get_protocol())._reader
+    transport.output.clear()
+    transport.is_stalled = case.is_stalled
+
+    def check_buffers() -> None:
+        assert len(reader._fragments) <= MAX_MESSAGE_BYTES
+        assert sum(map(len, reader._parts)) <= MAX_MESSAGE_BYTES + _MAX_HEADER_BYTES
+
+    await transport.receive(split(traffic), check_buffers)
+    await asyncio.sleep(1.5)  # Longer than the close handshake may take.
+    await transport.drain()
+    outcome = Outcome(node.operations, transport.is_closing())
+    transport.close()
+    await handler
+
+    client = Protocol(Side.CLIENT, max_size=None)
+    client.receive_data(bytes(transport.output))
+    assert client.parser_exc is None, "the node has sent an invalid frame"
+    assert outcome.is_closed == (client.close_rcvd is not None), "the close frame is missing"
+    sent = cast("list[Frame]", client.events_received())
+    pings = [payload for opcode, payload in _parse(traffic) if opcode == Opcode.PING]
+    if pings and not outcome.is_closed:
+        assert Frame(Opcode.PONG, pings[-1]) in sent, "the last ping has no response"
+    responses = [
+        repr(item)
+        for frame in sent
+        if frame.opcode is Opcode.TEXT
+        for item in _load_json(bytes(frame.data))
+    ]
+    return outcome, sorted(responses)
+
+
+def _load_json(text: bytes) -> Any:
+    """Decode strict JSON with the standard library, which shares no code with msgspec."""
+
+    def reject(constant: str) -> NoReturn:
+        raise ValueError(f"{constant} is not JSON")
+
+    return json.loads(text.decode(), parse_constant=reject)
