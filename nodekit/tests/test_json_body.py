@@ -34,6 +34,10 @@ def test_body_is_decoded_from_any_unicode_encoding(encoding: str) -> None:
     assert json_body.decode(f"{BODY}\r\n".encode(encoding), decoder).key == "café"
 
 
+def test_repeated_byte_order_marks_are_removed() -> None:
+    assert json_body.decode(codecs.BOM_UTF8 * 5000 + BODY.encode(), decoder).key == "café"
+
+
 def test_declared_charset_is_used() -> None:
     for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8", None):
         body = json_body.transcode_to_utf8(BODY.encode(charset or "utf-8"), charset)
@@ -55,6 +59,8 @@ def test_declared_charset_is_used() -> None:
         (b"{key: a}", "keys need double quotes"),
         (rb"{\"key\": \"a\"}", "keys need double quotes"),
         ("{“key”: “a”}".encode(), "use straight quotes"),
+        ("“a”".encode(), "use straight quotes"),
+        (bytes(10), "invalid character (byte 0)"),
         (b'{"key":"a","value":1,5}', "(byte 21); numbers use a decimal point"),
         (rb'{"key":"\ud800"}', "half of a surrogate pair (byte 8)"),
         (rb'{"key":"\\ud800"', "the body was truncated"),
