@@ -56,11 +56,17 @@ Links = PeerLinks[int, Hello, raft.Message]
 def seeds() -> Iterator[Case]:
     """Yield links that carry reports and every type of message."""
     member, entry = raft.Member(node_id=2), raft.LogEntry(1, 1, raft.EntryKind.COMMAND, b"entry")
-    # Every message has these fields, and ignores those that it does not have.
+    # Each message takes the fields that its type has.
     fields = dict.fromkeys(("last_index", "last_term", "prev_index", "prev_term", "index"), 1) | {
         **dict.fromkeys(("to", "term", "index_term", "offset", "next_offset", "total_bytes"), 1),
-        "sender": 2, "granted": True, "success": True, "data": b"data", "payload": b"payload",
-        "entries": (entry,), "member": member, "configuration": raft.Configuration((member,)),
+        "sender": 2,
+        "granted": True,
+        "success": True,
+        "data": b"data",
+        "payload": b"payload",
+        "entries": (entry,),
+        "member": member,
+        "configuration": raft.Configuration((member,)),
     }
     batch = [
         cls(**{name: fields[name] for name in cls.__struct_fields__ if name in fields})

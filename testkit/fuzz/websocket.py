@@ -25,6 +25,7 @@ from message_queue.core.ids import format_batch_receipt, message_id, message_uui
 from message_queue.core.operations import Operation, Produce, Response, Settle
 from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
+from message_queue.vendor.nodekit.http.json_body import MAX_DEPTH
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from testkit.fuzz.harness import (
     RAW,
@@ -108,11 +109,15 @@ async def check(case: Case) -> int:
     traffic = b"".join(map(_encode, case.pieces))
     # The two parsers detect some errors at different bytes of a frame, so complete the last frame.
     padded = traffic + bytes(MAX_MESSAGE_BYTES + 2 * _MAX_HEADER_BYTES)
-    assert _parse(padded) == _parse_with_websockets(padded)
+    messages = _parse(padded)
+    assert messages == _parse_with_websockets(padded)
     whole, whole_responses = await _serve(case, traffic, unsplit)
     split, split_responses = await _serve(case, traffic, case.split)
     check_same_outcome(whole, split)
     assert whole.is_closed or whole_responses == split_responses
+    # The node reports any `RecursionError` as deep nesting, which could hide a runaway recursion.
+    if any("'error': 'JSON nested too deeply'" in response for response in split_responses):
+        assert any(text.count(b"[") + text.count(b"{") > MAX_DEPTH for _, text in messages)
     return len(split.messages) + len(split_responses)
 
 
