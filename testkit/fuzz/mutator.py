@@ -20,6 +20,7 @@ _VALUES: tuple[object, ...] = (
     *(number for limit in _LIMITS for number in (limit, limit - 1, -min(limit, 2**63))),
     *(None, True, False, 0.5, 1e308, "", "\0", "é" * 200, b"", [], {}, [[]], {"": None}),
 )
+_SUFFIXES = ("\0", "é", "€", "\U0001f600", "\r\n", '"', "{}", "%s", "x" * 300)
 ByteMutator = Callable[[bytes], bytes]
 
 
@@ -55,6 +56,8 @@ def _mutate_value(value: object, rng: Random, mutate_bytes: ByteMutator) -> obje
             return [*value[:index], *[item] * copies, *value[index + 1 :]]
         case bytes():
             return mutate_bytes(value)
+        case str() if rng.random() < 0.5:
+            return value + rng.choice(_SUFFIXES)
         case str():
             return mutate_bytes(value.encode()).decode(errors="replace")
         case _:

@@ -90,7 +90,9 @@ def seeds() -> Iterator[Case]:
     yield Case(conversation)
     yield Case(conversation[:-1], is_stalled=True)
     yield Case([Piece(RAW, _encode(piece)) for piece in conversation])
-    yield Case([Piece(_FINAL | Opcode.TEXT, text.ljust(MAX_MESSAGE_BYTES))])
+    longest = text.ljust(MAX_MESSAGE_BYTES)
+    yield Case([Piece(_FINAL | Opcode.TEXT, longest)])
+    yield Case([Piece(Opcode.TEXT, longest[:1500]), Piece(_FINAL | Opcode.CONT, longest[1500:])])
     yield Case([Piece(RAW, b"\x81\xff" + len(text).to_bytes(8) + bytes(4) + text)])
 
 
