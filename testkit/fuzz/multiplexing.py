@@ -24,6 +24,7 @@ from nodekit.formats.multiplexing import (
     encode_frame,
 )
 from nodekit.http import multiplexed as server_side
+from nodekit.http import parser
 from nodekit.http.application import Api
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
@@ -135,6 +136,8 @@ async def _run_node(case: Case, split: Splitter) -> Outcome:
         Route("GET", "/locks/{name}", echo, ""),
         Route("POST", "/locks/{name}", echo, "", "write"),
     )
+    # A cached layout can make the node decline a later request, so runs must not share the cache.
+    parser._layouts.clear()
     server = HttpServer("fuzz")
     server.serve(Api("fuzz", routes, server, max_body_bytes=100))
     transport = MemoryTransport(Connection(server))

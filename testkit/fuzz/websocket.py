@@ -54,7 +54,7 @@ Message = tuple[int, bytes]
 
 
 def seeds() -> Iterator[Case]:
-    """Yield every kind of item, and every kind of frame."""
+    """Yield every kind of item and of frame, and input at the limits."""
     lsn, body = pack_lsn(2, 7), msgspec.Raw('{"a":[1.5,"é\\n",null]}'.encode())
     ids = [message_id(1, lsn + offset) for offset in range(9)]
     batch = {"op": "produce", "queue": "jobs", "messages": [{"body": 1, "headers": {"a": 2}}] * 2}
@@ -75,6 +75,9 @@ def seeds() -> Iterator[Case]:
             frames.UnsubscribeItem(10, cid=12),
         ],
     ]
+    for depth in (MAX_DEPTH - 1, 1200):  # The second one exceeds Python's recursion limit.
+        items.append([frames.ProduceItem(queue="a", body=msgspec.Raw(b"[" * depth + b"]" * depth))])
+    items.append([0] * (frames.MAX_ITEMS + 1))
     for item in items:
         yield Case([Piece(_FINAL | Opcode.TEXT, CODEC.encode(item))])
     text = CODEC.encode([batch])
