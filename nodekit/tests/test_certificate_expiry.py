@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 import time
 from base64 import encodebytes
@@ -58,6 +59,24 @@ def test_certificate_with_trust_settings_is_read() -> None:
     block = encodebytes(ssl.PEM_cert_to_DER_cert(pem.decode()) + settings)
     trusted = b"-----BEGIN TRUSTED CERTIFICATE-----\n%b-----END TRUSTED CERTIFICATE-----\n" % block
     assert read_validities(trusted + pem) == read_validities(pem) * 2
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("pattern", "replacement"),
+    [
+        pytest.param(b"(?s)(\xa0\x03\x02\x01\x02\x02.).", b"\\1\x81", id="negative serial"),
+        pytest.param(b"\x55\x04\x03\x0c", b"\x55\x04\x06\x13", id="long country name"),
+        pytest.param(b"\x0c\x04node", b"\x14\x04n\xf6de", id="Latin-1 name"),
+        pytest.param(b"\x0c\x04node", b"\x03\x04\x00ode", id="bit string as a name"),
+    ],
+)
+def test_irregular_certificate_is_read_without_a_warning(pattern, replacement) -> None:
+    regular = dated_certificate(99).pem
+    der, count = re.subn(pattern, replacement, ssl.PEM_cert_to_DER_cert(regular.decode()))
+    assert count
+    first, second = read_validities(regular + ssl.DER_cert_to_PEM_cert(der).encode())
+    assert (first.start_s, first.expiry_s) == (second.start_s, second.expiry_s)
 
 
 def test_warning_appears_without_a_reload(tmp_path: Path, monkeypatch) -> None:
