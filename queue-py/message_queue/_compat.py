@@ -48,10 +48,11 @@ def add_client_internals(client_class: type, message_class: type) -> None:
     They are added at run time, so that they appear neither in the reference nor in type hints. As
     members of a further base class, they come last in `help`, apart from the public methods.
     """
-    client_class.__bases__ += (_ClientInternals,)
-    message_class.__bases__ += (_MessageInternals,)
+    # `importlib.reload` calls this function again with the same classes.
+    client_class.__bases__ = (client_class.__bases__[0], _ClientInternals)
+    message_class.__bases__ = (message_class.__bases__[0], _MessageInternals)
     for name in ("id", "leased_until_ms", "lost", "receipt", "settled", "visibility_ms", "worker"):
-        documented = getattr(message_class, name, None)
+        documented = vars(message_class).get(name)
         owner = message_class if documented else _MessageInternals
         setattr(owner, name, _delivery_attribute(name, documented))
 

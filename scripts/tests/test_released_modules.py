@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from importlib import import_module
+from importlib import import_module, reload
 
 import pytest
 
@@ -67,3 +67,9 @@ def test_former_modules_of_the_lock_client_have_the_names_that_still_exist(modul
 
 def test_former_name_leads_to_the_module_itself():
     assert import_module("secure_store.core.kv") is import_module("secure_store.core.keyspace.kv")
+
+
+def test_queue_client_keeps_its_earlier_members_after_a_reload():
+    client = reload(import_module("message_queue.client"))
+    assert hasattr(client.QueueClient, "held")
+    assert hasattr(client.Message, "receipt")
