@@ -212,16 +212,19 @@ class EventHub(Streams[Subscriber]):
     def publish_periodically(self, interval_s: float, kind: str, fields: FieldsFactory) -> None:
         """Publish the result of `fields()` at regular intervals, unless it is empty.
 
-        `fields` is called only while a subscriber has requested this kind by name.
+        `fields` is called only while a subscriber has requested this kind by name. Each new
+        subscriber restarts the interval, so that it receives its first event at once.
         """
         self._periodic[kind] = _PeriodicEvent(interval_s, fields)
 
-    def _publish_and_reschedule(self, kind: str) -> None:
+    def publish_now(self, kind: str) -> None:
+        """Publish a periodic event if it has subscribers, and restart its interval."""
         periodic = self._periodic[kind]
-        periodic.timer = None
+        if periodic.timer is not None:
+            periodic.timer.cancel()
         if self.wants(kind) and not self._closed:
             periodic.timer = asyncio.get_running_loop().call_later(
-                periodic.interval_s, self._publish_and_reschedule, kind
+                periodic.interval_s, self.publish_now, kind
             )
             if fields := periodic.fields():
                 self.publish(kind, **fields)
@@ -236,9 +239,8 @@ class EventHub(Streams[Subscriber]):
     def _on_open(self, subscriber: Subscriber) -> None:
         if subscriber.has_requested("past"):
             subscriber.send_event("past", {"events": self._history_for(subscriber)})
-        for kind, periodic in self._periodic.items():
-            if periodic.timer is None:
-                self._publish_and_reschedule(kind)
+        for kind in filter(subscriber.has_requested, self._periodic):
+            self.publish_now(kind)
 
 
 def _encode_event(kind: str, fields: Mapping[str, object]) -> bytes:
@@ -251,4 +253,4 @@ class _PeriodicEvent:
     def __init__(self, interval_s: float, fields: FieldsFactory) -> None:
         self.interval_s = interval_s
         self.fields = fields
-        self.timer: asyncio.TimerHandle | None = None  # None while there are no subscribers.
+        self.timer: asyncio.TimerHandle | None = None  # None until the first subscriber.

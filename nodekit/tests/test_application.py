@@ -279,6 +279,20 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
     assert call_count == calls_before  # Without subscribers, the data is not computed.
 
 
+async def test_each_new_subscriber_receives_a_periodic_event_at_once() -> None:
+    hub = EventHub()
+    hub.publish_periodically(3600, "hourly", lambda: {"streams": len(hub.subscribers)})
+    routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
+    async with serving(Api("node", routes, Counters())) as (_, port):
+        first = asyncio.create_task(send_request(port, "/events?kinds=hourly"))
+        await wait_until(lambda: hub.has_subscribers)
+        second = asyncio.create_task(send_request(port, "/events?kinds=hourly"))
+        await wait_until(lambda: [len(each.lines) for each in hub.subscribers] == [0, 0])
+        hub.close()
+        assert '{"streams":1}' in (await first)[2]
+        assert '{"streams":2}' in (await second)[2]
+
+
 async def test_event_stream_runs_until_shutdown() -> None:
     hub = EventHub()
     routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")

@@ -8,10 +8,7 @@ import { Frame, Live, draw, html, redraw } from "./kit.js";
 
 const live = new Live({
   kinds: ["lines", "nodes"],
-  begin() {
-    metrics.onConnect();
-    return copies.load();
-  },
+  begin: () => copies.load(),
   event(kind, data) {
     if (kind === "lines") copies.applyChanges(data);
     else {

@@ -4,7 +4,6 @@ import { Chart, History } from "./charts.js";
 import { Bar, Spark, formatNumber, html, nodeLink } from "./kit.js";
 
 const HISTORY_S = 120; // Time span of the sparklines.
-const WARMUP_EVENTS = 2; // The first events can repeat the counters that the peers reported to an earlier dashboard.
 
 const hitRatio = ({ hits, misses }) => (100 * hits) / (hits + misses);
 const formatRate = (rate) => (Number.isFinite(rate) ? formatNumber(rate) : "–");
@@ -21,12 +20,7 @@ export class NodeMetrics {
   figures = {}; // node ID -> its latest counters
   #cluster = new History();
   #histories = new Map(); // node ID -> History
-  #eventCount = 0; // Since the event stream was opened.
   #hasNearCaches = false; // Whether a client has used a near cache since the page was opened.
-
-  onConnect() {
-    this.#eventCount = 0;
-  }
 
   /** Handle a `nodes` event, which lists the members and their current counters. */
   update({ me, members, backups, figures }) {
@@ -35,7 +29,6 @@ export class NodeMetrics {
     this.nodes = members
       .map((member) => ({ ...member, id: member.id ?? member.url }))
       .sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }));
-    if (++this.#eventCount <= WARMUP_EVENTS) return;
     this.figures = figures;
     this.#hasNearCaches ||= Object.values(figures).some((node) => node.near_clients);
     const sources = Object.entries(figures).map(([id, node]) => [id, toSource(node)]);

@@ -4,6 +4,9 @@ This module is idle while no dashboard is open. A node with an open dashboard se
 other members once per second. Each of them then reports its line changes four times per second in
 an `Activity` message. A report contains only the net change of each line, and has a limited size.
 
+A member responds to the first `Watch` with its counters at once, and the node publishes them as soon
+as all connected members have responded. A new dashboard therefore waits for no interval.
+
 `GET /events` always streams the state changes of this node's lines and peer connections. It sends
 the cluster-wide `lines` and `nodes` events only if its `kinds` parameter lists them.
 """
@@ -104,12 +107,14 @@ class ClusterView:
         self._id = node_id
         self._machine = machine
         self._metrics = metrics
+        self._events = events
         self._members = members
         self._peers = peers
         self._queries = queries
         self._local_buffer = ChangeBuffer()  # Changes on all nodes, for local dashboards.
         self._idle_timer: asyncio.TimerHandle | None = None  # Fires when no dashboard is open.
         self._peer_stats: dict[str, NodeStats] = {}  # By member name.
+        self._watch_expiry_s = 0.0  # When the peers stop reporting to this node.
         self._remote_buffer = ChangeBuffer()  # Local changes, for other nodes.
         self._watchers: dict[str, float] = {}  # Member -> when its Watch expires.
         self._report_number = 0
@@ -159,7 +164,10 @@ class ClusterView:
 
     def _build_nodes_event(self) -> dict[str, object]:
         """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
-        peers = self._peers
+        peers, now_s = self._peers, asyncio.get_running_loop().time()
+        if self._watch_expiry_s <= now_s:  # Discard what is left from an earlier dashboard.
+            self._peer_stats, self._local_sampler = {}, _LatencySampler(self._metrics)
+        self._watch_expiry_s = now_s + WATCH_TIMEOUT_S
         for member in sorted(peers.connected):
             peers.send(member, Watch())
         for member in [member for member in self._peer_stats if member not in peers.connected]:
@@ -175,7 +183,10 @@ class ClusterView:
         """Record a report from another node."""
         self._local_buffer.merge(activity)
         if activity.stats is not None:
+            is_first = member not in self._peer_stats
             self._peer_stats[member] = activity.stats
+            if is_first and self._peer_stats.keys() >= self._peers.connected:
+                self._events.publish_now("nodes")
 
     # --- Dashboards on other nodes ---
 
@@ -184,7 +195,12 @@ class ClusterView:
         loop = asyncio.get_running_loop()
         if not self._watchers:
             self._remote_buffer.drain()
+            self._remote_sampler = _LatencySampler(self._metrics)
             loop.call_later(REPORT_INTERVAL_S, self._send_reports)
+        if self._watchers.get(member, 0.0) <= loop.time():
+            # A separate sampler leaves the latest latencies to the other watchers.
+            stats = self._collect_stats(_LatencySampler(self._metrics))
+            self._peers.send(member, Activity((), 0, stats))
         self._watchers[member] = loop.time() + WATCH_TIMEOUT_S
 
     def _send_reports(self) -> None:
@@ -291,11 +307,11 @@ async def _in_chunks(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
 
 
 class _LatencySampler:
-    """A source of latency percentiles for the interval since it was last queried."""
+    """A source of latency percentiles for the interval since it was created or last queried."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._kinds = metrics.by_kind()
-        self._previous_counts = dict.fromkeys(self._kinds, 0)
+        self._previous_counts = {kind: latency.count for kind, latency in self._kinds.items()}
 
     def latest(self, kind: str) -> Percentiles | None:
         """Return percentiles of the samples since the previous call, or None if there are none."""

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import aiohttp
 import pytest
 import pytest_asyncio
 
@@ -79,6 +80,17 @@ async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: 
     await expect(page.get_by_text(f"{key}: a write on nodeC invalidated nodeB")).to_be_visible()
     await write(cluster, 1, "new-city")
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
+
+
+async def test_first_event_fills_the_node_table(visitor: Visitor, cluster: Cluster) -> None:
+    await write(cluster, 0, "first")
+    async with aiohttp.request("GET", f"{cluster.url(0)}/events?kinds=nodes") as response:
+        first_event = await response.content.readuntil(b"}\n\n")
+    page = await visitor.open("about:blank")
+    await page.route("**/events?*", lambda route: route.fulfill(body=first_event))
+    await page.goto(cluster.url(0))
+    row = page.get_by_role("table", name="Nodes").get_by_role("row").filter(has_text="nodeA")
+    await expect(row).to_contain_text(" of 20,000")
 
 
 async def test_shows_the_copies_of_near_caches(visitor: Visitor, cluster: Cluster) -> None:
