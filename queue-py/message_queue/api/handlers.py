@@ -243,7 +243,7 @@ class Handlers:
 
         This only gives the caller a clear error. The redrive itself checks each message's source.
         """
-        listing = await self._service.queues()
+        listing = await self._service.queues(explain=False)
         if not listing["complete"]:
             raise ApiError(503, "No quorum", headers={"Retry-After": "1"}, definite=True)
         for row in listing["queues"]:

@@ -244,6 +244,8 @@ class ListQueues(Struct, frozen=True, array_like=True, tag=11):
 
     partition: PartitionId
     """A partition that the node must lead. See `node/routing/listing.py`."""
+    explain: bool = True
+    """Whether the fields that explain each backlog are needed. Release 0.7.0 always sends them."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from heapq import nlargest, nsmallest
 from operator import attrgetter
 from typing import Any
@@ -177,9 +178,16 @@ class NodeService:
         stats |= self._describe_placement(stats["partition"])
         return Response(200, msgspec.json.encode(stats))
 
-    async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
-        """Collect the queues from all nodes, and return one page of them, sorted by name."""
-        stats_by_name, complete = await collect(self._node, ListQueues, "queue")
+    async def queues(
+        self, after: str = "", limit: int | None = None, *, explain: bool = True
+    ) -> dict[str, Any]:
+        """Collect the queues from all nodes, and return one page of them, sorted by name.
+
+        Without `explain`, the fields that explain each queue's backlog may be missing.
+        """
+        stats_by_name, complete = await collect(
+            self._node, partial(ListQueues, explain=explain), "queue"
+        )
         names = sorted([name for name in stats_by_name if name > after])
         page = [stats_by_name[name] for name in names[:limit]]
         placements = [self._describe_placement(partition) for partition in range(PARTITIONS)]
@@ -433,4 +441,4 @@ def _complete_dead_lettering(queue: str, old: Settings, changes: dict[str, Any])
 
 
 def _count_messages(stats: dict[str, Any]) -> int:
-    return sum(int(stats.get(key, 0)) for key in ("ready", "in_flight", "delayed"))
+    return int(stats.get("ready", 0) + stats.get("in_flight", 0) + stats.get("delayed", 0))

@@ -86,7 +86,7 @@ class QueueCache:
         Raises:
             SqsError: Some queues cannot be listed. SQS has no way to mark a list as incomplete.
         """
-        listing: Any = await self._service.queues()
+        listing: Any = await self._service.queues(explain=False)
         if not listing["complete"]:
             raise SqsError("ServiceUnavailable", "Some queues cannot be listed at the moment.", 503)
         return {stats["queue"]: stats["settings"]["dead_letter"] for stats in listing["queues"]}

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 from message_queue.core.delivery.activity import consumer_key
 from message_queue.core.delivery.in_flight import Leased
@@ -68,17 +68,25 @@ class Diagnosis:
         self._quiet_ms = now_ms - max(activity.acked_ms, activity.nacked_ms, since_ms)
         """How long this leader has seen no consumer settle a message."""
         self._overdue_ms = max(GRACE_MS, queue.settings.visibility_ms, 2 * activity.longest_job_ms)
+        self._leases: list[Leased] = []
+        self._oldest_job: Leased | None = None
+        self.overdue_job_ms = self.due_age_ms = self.stalled_ms = 0
+        has_just_settled = self._quiet_ms < BRIEF_MS and self._quiet_ms < now_ms - since_ms
+        self.consumers = len(queue.waiters) or int(has_just_settled)
+        # A listing diagnoses every queue, so each step runs only if it has messages to inspect.
+        if not queue.held:
+            return
         deliveries = list(islice(table.deliveries(queue), MAX_INSPECTED))
-        self._leases = [item for item in deliveries if item.state is LEASED]
-        self._leases.sort(key=attrgetter("leased_ms"), reverse=True)
-        oldest_leases = {consumer_key(lease.ticket): lease for lease in self._leases}
-        self._oldest_job = max(oldest_leases.values(), key=self._job_age_ms, default=None)
-        job_age_ms = self._job_age_ms(self._oldest_job) if self._oldest_job else 0
-        self.overdue_job_ms = job_age_ms if job_age_ms > self._overdue_ms else 0
-        identities = {*oldest_leases, *(consumer_key(w.ticket) for w in queue.waiters.values())}
-        is_served = queue.counts[LEASED] > 0 or self._quiet_ms < min(BRIEF_MS, now_ms - since_ms)
-        self.consumers = max(len(identities), len(queue.waiters), int(is_served))
-        self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries), default=now_ms))
+        if queue.counts[LEASED]:
+            self._leases = [item for item in deliveries if item.state is LEASED]
+            self._leases.sort(key=attrgetter("leased_ms"), reverse=True)
+            oldest_leases = {consumer_key(lease.ticket): lease for lease in self._leases}
+            jobs = [(self._job_age_ms(lease), lease) for lease in oldest_leases.values()]
+            job_age_ms, self._oldest_job = max(jobs, key=itemgetter(0), default=(0, None))
+            self.overdue_job_ms = job_age_ms if job_age_ms > self._overdue_ms else 0
+            identities = {*oldest_leases, *[consumer_key(w.ticket) for w in queue.waiters.values()]}
+            self.consumers = max(len(identities), len(queue.waiters), 1)
+        self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries) or [now_ms]))
         without_ack_ms = max(0, now_ms - max(activity.acked_ms, since_ms))
         self.stalled_ms = min(self.due_age_ms, without_ack_ms) if queue.ready_count else 0
 
@@ -90,7 +98,8 @@ class Diagnosis:
             is_evident = not queue.activity.acked or self.stalled_ms >= GRACE_MS
             return "No consumer is receiving from this queue." if is_evident else None
         if job is None or not self.overdue_job_ms:
-            return (None if has_ready else self._describe_blocked_group()) or self._describe_rates()
+            blockage = self._describe_blocked_group() if queue.groups and not has_ready else None
+            return blockage or self._describe_rates()
         holder = self._describe_lease(job, "a message")
         if has_ready and self._quiet_ms > self._overdue_ms:
             return f"The consumers settle nothing: {holder}."
@@ -125,6 +134,8 @@ class Diagnosis:
     def _describe_rates(self) -> str | None:
         """Describe the recent traffic if the acks do not keep up with it."""
         activity = self._queue.activity
+        if self.due_age_ms < BRIEF_MS and not activity.expired:
+            return None
         start = activity.window_start
         acked = activity.acked - start.acked
         duration = _format_duration(self._now_ms - max(start.at_ms, self._since_ms))

@@ -152,19 +152,21 @@ class QueueTable:
             return Counts(0, 0, 0, 0, None, 0)
         by_state, backlog = queue.counts, queue.backlog
         times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.activated) if entries]
-        times += [batch.enqueued_ms for batch in self.in_flight if batch.queue == queue_name]
+        if self.in_flight.count and (by_state[LEASED] or by_state[SETTLING]):
+            times += [batch.enqueued_ms for batch in self.in_flight if batch.queue == queue_name]
+        times += self._backlog_times(queue)
         return Counts(
             ready=queue.ready_count,
             in_flight=by_state[LEASED] + by_state[SETTLING] + backlog.purging,
             delayed=by_state[DELAYED],
             bytes=queue.bytes + backlog.bytes + backlog.purging_bytes,
-            oldest_ms=min([*times, *self._backlog_times(queue)], default=None),
+            oldest_ms=min(times) if times else None,
             waiters=len(queue.waiters),
         )
 
     def deliveries(self, queue: QueueState) -> Iterator[Leased]:
         """Yield the messages of a queue that have been delivered at least once."""
-        if queue.counts[LEASED]:
+        if queue.counts[LEASED] and self.in_flight.count:
             yield from (batch for batch in self.in_flight if batch.queue == queue.name)
         # Both collections contain the queue's delivered entries, so scan the shorter one.
         if sum(queue.counts) < len(self.delivered):
@@ -173,19 +175,20 @@ class QueueTable:
         elif self.delivered:
             yield from (entry for entry in self.delivered.values() if entry.queue == queue.name)
 
-    def due_times(self, queue: QueueState, deliveries: Collection[Leased]) -> Iterator[int]:
-        """Yield when the oldest of `deliveries` and the first waiting messages became due."""
+    def due_times(self, queue: QueueState, deliveries: Collection[Leased]) -> list[int]:
+        """Return when the oldest of `deliveries` and the first waiting messages became due."""
         first = [min(deliveries, key=attrgetter("enqueued_ms"))] if deliveries else []
         heads = queue.ready.heads(sum(queue.counts)) if queue.counts[READY] else ()
-        for item in (*first, *heads):
-            yield max(item.enqueued_ms, item.ready_at_ms if type(item) is MessageEntry else 0)
-        yield from self._backlog_times(queue)
+        return self._backlog_times(queue) + [
+            max(item.enqueued_ms, item.ready_at_ms if type(item) is MessageEntry else 0)
+            for item in (*first, *heads)
+        ]
 
-    def _backlog_times(self, queue: QueueState) -> Iterator[int]:
-        """Yield the time at which the backlog's oldest message was stored, if there is one."""
+    def _backlog_times(self, queue: QueueState) -> list[int]:
+        """Return the time at which the backlog's oldest message was stored, if there is one."""
         oldest = queue.backlog.oldest() if queue.backlog.count else None
-        if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
-            yield index_entry.enqueued_ms
+        index_entry = self.waiting_batches.entry(oldest) if oldest is not None else None
+        return [index_entry.enqueued_ms] if index_entry is not None else []
 
     @property
     def held(self) -> int:

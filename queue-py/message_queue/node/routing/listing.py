@@ -54,7 +54,8 @@ async def list_share(leaders: Sequence[PartitionLeader], op: ListQueues | ListTo
 
 def _describe(leader: PartitionLeader, op: ListQueues | ListTopics) -> Iterable[object]:
     if isinstance(op, ListQueues):
-        return map(leader.inspector.stats, leader.machine.queues.table.queue_names())
+        describe = leader.inspector.stats if op.explain else leader.inspector.counts
+        return map(describe, leader.machine.queues.table.queue_names())
     topics = leader.fanout.topics
     return (
         format_topic(topics.describe(topic, queues=op.queues))
