@@ -25,7 +25,6 @@ HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
-_encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
 # Slower, but accepts huge numbers.
 _decode_any_size = msgspec.json.Decoder(float_hook=float).decode
@@ -89,7 +88,7 @@ def encode(value: Any) -> bytes:
     if type(value) is msgspec.Raw:  # Already JSON text.
         return compact(value)
     encoded = to_json(value, "value")
-    if type(value) is not str and encoded != _encode(value):  # They differ only for Decimal.
+    if type(value) is not str and encoded != msgspec.json.encode(value):  # They differ only for Decimal.
         raise TypeError("value: a Decimal would be read back as a float: convert it with str()")
     return encoded
 

@@ -41,7 +41,6 @@ _STATUS_HINTS = {
     "426": "a proxy does not pass the Upgrade header on",
     "429": "the node has too many clients, or clients at this address have delayed its writes",
 }
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[ToBorrower]).decode
 
 
@@ -94,7 +93,7 @@ class NearStream:
             self._session.outbox = []
             for start in range(0, len(messages), MAX_BATCH):
                 if frames.transport is not None and not frames.transport.is_closing():
-                    frames.send(_encode(messages[start : start + MAX_BATCH]))
+                    frames.send(msgspec.msgpack.encode(messages[start : start + MAX_BATCH]))
 
     async def run(self, home: str, nodes: Sequence[Node]) -> None:
         """Connect to the first of `nodes` that turns out to be `home`, and run the session.

@@ -32,7 +32,6 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 ABSENT = Record(None, 0)
 
 _decode = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
-_encode = msgspec.json.Encoder().encode
 _MINUS_ZERO = re.compile(rb"-0(?<![^\s,:\[]-0)(?![^\s,\]}])")
 
 
@@ -47,7 +46,7 @@ def compact(text: bytes | msgspec.Raw) -> bytes:
     value = _decode(text)
     if _MINUS_ZERO.search(text):  # Decoding would turn -0 into 0, so only strip whitespace.
         return msgspec.json.format(bytes(text), indent=-1)
-    return _encode(value)
+    return msgspec.json.encode(value)
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -43,7 +43,6 @@ from mesi_cache.memoize.type_tags import STRING_TYPES
 SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 """Types whose JSON encoding is unambiguous."""
 
-_encode = msgspec.json.Encoder().encode
 _DICTS: Final = frozenset({dict, defaultdict, Counter})
 
 # For each base type, a function that converts an instance of a subclass to that type.
@@ -157,7 +156,7 @@ def _tag_if_unexpected(cls: type, text: str, expected_type: type) -> str:
 
 def _to_json(value: Any) -> str:
     try:
-        return _encode(value).decode()
+        return msgspec.json.encode(value).decode()
     except (TypeError, ValueError, msgspec.MsgspecError) as e:
         raise UnsupportedArgumentError(str(e)) from None
 

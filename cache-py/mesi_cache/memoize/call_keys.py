@@ -49,7 +49,6 @@ MAX_ARGUMENTS_BYTES: Final = 200
 MAX_PREFIX_BYTES: Final = 55
 MAX_TRACKED_NAMES: Final = 1_000  # Bounded, because a program may create a function per request.
 
-_encode = msgspec.json.Encoder().encode
 _LOCALS: Final = "<locals>"
 
 
@@ -94,7 +93,7 @@ class CallKeys:
             and not kwargs
             and (SCALARS.issuperset(map(type, args)) or are_plain(args))
         ):
-            text = _encode(args)
+            text = msgspec.json.encode(args)
         else:
             text = self._arguments_text(args, kwargs).encode()
         if len(text) > MAX_ARGUMENTS_BYTES or b"\x00" in text:
@@ -157,7 +156,7 @@ class CallKeys:
                 case _:
                     positional.append(canonical_text(value, expected))
         if named or (self._kwargs_are_ambiguous and positional and positional[-1].startswith("{")):
-            texts = (f"{_encode(name).decode()}:{named[name]}" for name in sorted(named))
+            texts = (f"{msgspec.json.encode(name).decode()}:{named[name]}" for name in sorted(named))
             positional.append(f"{{{','.join(texts)}}}")
         return f"[{','.join(positional)}]"
 
@@ -285,7 +284,7 @@ def _immutable_text(value: Any) -> str:
             code.co_names,
             [_immutable_text(constant) for constant in code.co_consts],
         )
-        return f"lambda#{_hash(_encode(fingerprint))}"
+        return f"lambda#{_hash(msgspec.json.encode(fingerprint))}"
     if isinstance(value, PurePath):
         return _immutable_text(str(value))
     try:

@@ -47,7 +47,6 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: int = 0
 
 
-_encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(Claim).decode
 
 
@@ -80,7 +79,7 @@ class ClaimWriter:
 
     async def acquire(self) -> bool:
         """Store the claim, and return whether this caller was the first to change the key."""
-        return await self._compare_and_set(_encode(self.claim), CLAIM_TTL_S)
+        return await self._compare_and_set(msgspec.json.encode(self.claim), CLAIM_TTL_S)
 
     async def renew_during(self, work: Callable[[], Awaitable[bytes]]) -> bytes:
         """Return the result of `work`, and renew the claim meanwhile."""
@@ -116,13 +115,13 @@ class ClaimWriter:
         def build() -> tuple[bytes, float]:
             failures = self.claim.failures + has_failed
             if is_first_run and not self.claim.reruns:
-                return _encode(Claim(self.claim.generation, "", failures=failures)), RELEASED_TTL_S
+                return msgspec.json.encode(Claim(self.claim.generation, "", failures=failures)), RELEASED_TTL_S
             return self._encode_claim(failures=failures), CLAIM_TTL_S
 
         await self._update(build)
 
     def _encode_claim(self, **changes: int) -> bytes:
-        return _encode(replace(self.claim, age_s=now_s() - self._started_s, **changes))
+        return msgspec.json.encode(replace(self.claim, age_s=now_s() - self._started_s, **changes))
 
     async def _update(self, build: Callable[[], tuple[bytes, float]]) -> None:
         """Write the value and TTL that `build` returns, unless the claim is lost or unavailable."""

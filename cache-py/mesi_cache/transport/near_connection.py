@@ -23,7 +23,6 @@ FLUSH_BYTES = 256 << 10
 BORROW_DELAY_S = 0.002
 REFILL_DELAY_S = 0.05
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(
     Annotated[list[ToLender], msgspec.Meta(max_length=MAX_BATCH)]
 ).decode
@@ -90,7 +89,7 @@ class NearConnection:
         messages, self._queued, self._queued_bytes = self._queued, [], 0
         self._is_flush_scheduled, self._lend_timer = False, None
         if messages and not self._transport.is_closing():
-            self._stream.send(_encode(messages))
+            self._stream.send(msgspec.msgpack.encode(messages))
             if self._transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
                 self.close()
 

@@ -231,7 +231,6 @@ _item_decoder: Final[msgspec.json.Decoder[Item]] = msgspec.json.Decoder(Item)
 _items_decoder: Final[msgspec.json.Decoder[list[Item]]] = msgspec.json.Decoder(list[Item])
 _raw_items_decoder: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _cid_decoder: Final = msgspec.json.Decoder(_CidOnly)
-_json: Final = msgspec.json.Encoder()
 
 
 def parse(frame: bytes) -> Sequence[Item | InvalidItem]:
@@ -280,7 +279,7 @@ def _extract_cid(text: bytes) -> Cid | None:
 
 def encode_response(cid: Cid | None, response: Response) -> bytes:
     """Encode the response to the item with the given `cid`."""
-    encoded_cid = _json.encode(cid)
+    encoded_cid = msgspec.json.encode(cid)
     if response.retry_after_s:
         return b'{"cid":%b,"status":%d,"retry_after_s":%d,"body":%b}' % (
             encoded_cid,
@@ -297,12 +296,12 @@ def encode_response(cid: Cid | None, response: Response) -> bytes:
 
 def error_response(error: ApiError) -> Response:
     """Convert an `ApiError` into a response."""
-    return Response(error.status, _json.encode({"error": error.error, **error.details}))
+    return Response(error.status, msgspec.json.encode({"error": error.error, **error.details}))
 
 
 def encode_delivery(subscription: Cid, response: Response) -> bytes:
     """Encode a delivery for a subscription from a consume's `{"messages":[…]}` response."""
-    encoded_cid = _json.encode(subscription)
+    encoded_cid = msgspec.json.encode(subscription)
     if response.receipt:
         encoded_cid += b',"receipt":"%b"' % response.receipt.encode()
     # Drop the body's opening brace, so that its fields continue the item's object.
@@ -311,7 +310,7 @@ def encode_delivery(subscription: Cid, response: Response) -> bytes:
 
 def encode_owners(node: str, owners: Sequence[str | None], max_frame_bytes: int) -> bytes:
     """Encode the item that reports this node's address and the owner of each partition."""
-    return _json.encode(
+    return msgspec.json.encode(
         {"node": node, "owners": owners, "max_frame_bytes": max_frame_bytes, "gathers_acks": True}
     )
 
@@ -319,7 +318,7 @@ def encode_owners(node: str, owners: Sequence[str | None], max_frame_bytes: int)
 def encode_subscription_error(subscription: Cid, response: Response) -> bytes:
     """Encode a temporary error that keeps a subscription from receiving messages."""
     return b'{"subscription":%b,"status":%d,"body":%b}' % (
-        _json.encode(subscription),
+        msgspec.json.encode(subscription),
         response.status,
         response.body,
     )

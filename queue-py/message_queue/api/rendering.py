@@ -21,7 +21,6 @@ from message_queue.core.pass_through import (
 )
 from message_queue.step_scheduler import iter_chunks
 
-_json = msgspec.json.Encoder()
 _YEAR_10000_S = 253_402_300_800  # `datetime` cannot represent this time or later ones.
 
 
@@ -78,7 +77,7 @@ def render_message(partition: int, message_slice: Slice, with_receipt: bool) -> 
 
     `/consume` includes the receipt, and `/peek` does not.
     """
-    message_id, queue = id_bytes(partition, message_slice.first), _json.encode(message_slice.queue)
+    message_id, queue = id_bytes(partition, message_slice.first), msgspec.json.encode(message_slice.queue)
     return b'{"id":"%b","queue":%b,"body":%b%b' % (
         message_id,
         queue,
@@ -97,7 +96,7 @@ def render_messages(partition: int, slices: Sequence[Slice]) -> bytes:
         if count == 1:
             parts += render_message(partition, message_slice, with_receipt=True), b","
             continue
-        middle = b'","queue":%b,"body":' % _json.encode(message_slice.queue)
+        middle = b'","queue":%b,"body":' % msgspec.json.encode(message_slice.queue)
         tail = _render_tail(message_slice, with_receipt=True)
         # Repeat a six-piece template, then fill in all IDs and bodies by slice assignment.
         pieces = [b'{"id":"', b"", middle, b"", tail, b","] * count
@@ -156,7 +155,7 @@ def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
     )
     extra_fields = b',"suspect":true' if with_receipt and message_slice.suspect else b""
     if message_slice.group is not None:
-        extra_fields += b',"group_id":' + _json.encode(message_slice.group)
+        extra_fields += b',"group_id":' + msgspec.json.encode(message_slice.group)
     if provenance is not None:
         extra_fields += b"," + provenance
     values = (
@@ -171,4 +170,4 @@ def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
 
 async def encode_json_list(items: Iterable[object]) -> bytes:
     """Encode a list of any length as JSON, yielding to the event loop between chunks."""
-    return b"[%b]" % b",".join([_json.encode(chunk)[1:-1] async for chunk in iter_chunks(items)])
+    return b"[%b]" % b",".join([msgspec.json.encode(chunk)[1:-1] async for chunk in iter_chunks(items)])

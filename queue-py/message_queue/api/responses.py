@@ -39,16 +39,12 @@ from message_queue.core.delivery.results import (
 from message_queue.core.ids import lsn_to_wire, message_id
 from message_queue.core.operations import AckStatuses, Extend, Nack, Response, SettledRuns
 
-_json = msgspec.json.Encoder()
-_msgpack = msgspec.msgpack.Encoder()
-
-
 # Errors
 
 
 def error_response(status: int, error: str, retry_after_s: int = 0, **details: object) -> Response:
     """Build an error response whose JSON body contains `error` and `details`."""
-    return Response(status, _json.encode({"error": error, **details}), retry_after_s)
+    return Response(status, msgspec.json.encode({"error": error, **details}), retry_after_s)
 
 
 def unknown_outcome(error: str) -> Response:
@@ -69,7 +65,7 @@ def definite_failure(error: str, detail: str = "") -> Response:
 # Results
 
 
-ONE_ACKED: Final = Response(200, _msgpack.encode(AckStatuses((200,))))
+ONE_ACKED: Final = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
 """The prebuilt response for the common case of one successful ack."""
 _RETURNED: Final = Response(200, b'{"status":"returned"}')
 _EXTENDED: Final = Response(200, b'{"status":"extended"}')
@@ -89,21 +85,21 @@ def render(result: Result) -> Response:
     if type(result) is Produced:
         if result.batch or result.duplicates:
             return _render_produced(result)
-        body = _CREATED % (result.ids[0], _json.encode(result.queue), b"")
+        body = _CREATED % (result.ids[0], msgspec.json.encode(result.queue), b"")
         return Response(201, body, 0, len(result.ids))
     if type(result) is AllAcked:
         return ONE_ACKED if result.count == 1 else _render_all_acked(result.count)
     match result:
         case SettledRuns():
-            return Response(200, _msgpack.encode(result))
+            return Response(200, msgspec.msgpack.encode(result))
         case AckVerdicts(verdicts):
             return _render_ack_verdicts(verdicts)
         case LeaseVerdict(op, verdict):
             return _render_lease_verdict(op, verdict)
         case Transferred(position, messages):
-            return Response(201, _msgpack.encode(lsn_to_wire(position)), messages=messages)
+            return Response(201, msgspec.msgpack.encode(lsn_to_wire(position)), messages=messages)
         case TransferSkipped(position):
-            return Response(200, _msgpack.encode(lsn_to_wire(position)))
+            return Response(200, msgspec.msgpack.encode(lsn_to_wire(position)))
         case Outcome():
             return _OUTCOMES[result]
         case Configured(queue, settings):
@@ -151,15 +147,15 @@ def format_topic(description: TopicDescription) -> dict[str, object]:
 
 
 def _render_ok(**fields: object) -> Response:
-    return Response(200, _json.encode(fields))
+    return Response(200, msgspec.json.encode(fields))
 
 
 def _render_produced(result: Produced) -> Response:
-    queue, extra_fields = _json.encode(result.queue), b""
+    queue, extra_fields = msgspec.json.encode(result.queue), b""
     new_count = len(result.ids) - len(result.duplicates)
     if result.duplicates:
         if result.batch:
-            extra_fields = b',"duplicates":' + _json.encode(list(result.duplicates))
+            extra_fields = b',"duplicates":' + msgspec.json.encode(list(result.duplicates))
         extra_fields += b',"duplicate":false' if new_count else b',"duplicate":true'
     if result.batch:
         body = _CREATED_BATCH % (b'","'.join(result.ids), queue, extra_fields)
@@ -170,7 +166,7 @@ def _render_produced(result: Produced) -> Response:
 
 @lru_cache(maxsize=64)
 def _render_all_acked(count: int) -> Response:
-    return Response(200, _msgpack.encode(AckStatuses((200,) * count)))
+    return Response(200, msgspec.msgpack.encode(AckStatuses((200,) * count)))
 
 
 def _render_ack_verdicts(verdicts: Sequence[tuple[Verdict, int]]) -> Response:
@@ -180,7 +176,7 @@ def _render_ack_verdicts(verdicts: Sequence[tuple[Verdict, int]]) -> Response:
         if verdict is Verdict.MOVED:
             moved += range(len(statuses), len(statuses) + count)
         statuses += [_ACK_STATUSES[verdict]] * count
-    return Response(200, _msgpack.encode(AckStatuses(tuple(statuses), tuple(moved))))
+    return Response(200, msgspec.msgpack.encode(AckStatuses(tuple(statuses), tuple(moved))))
 
 
 def _render_lease_verdict(op: Nack | Extend, verdict: Verdict) -> Response:

@@ -425,7 +425,6 @@ def check_name(value: str, field: str) -> str:
 
 
 MAX_CONSUMER_CHARS = 80
-_json = msgspec.json.Encoder()
 _produce_decoder = msgspec.json.Decoder(ProduceBody)
 _publish_decoder = msgspec.json.Decoder(PublishBody)
 _ack_decoder = msgspec.json.Decoder(AckBody)
@@ -515,7 +514,7 @@ def _with_trace_context(message: NewMessage, trace: dict[str, str]) -> NewMessag
     headers = msgspec.json.decode(message.headers or b"{}", type=dict[str, msgspec.Raw])
     if any(name.lower() == "traceparent" for name in headers):
         return message
-    return replace(message, headers=_json.encode(trace | headers))
+    return replace(message, headers=msgspec.json.encode(trace | headers))
 
 
 def consumer_name(headers: Mapping[str, str], address: str | None) -> str:
@@ -607,7 +606,7 @@ def _encode_headers(headers: Headers, index: int) -> bytes:
 
     `index` is the position of the message in its batch, or -1 for a single message.
     """
-    text = _json.encode(headers)
+    text = msgspec.json.encode(headers)
     try:
         _header_values_decoder.decode(text)
     except msgspec.MsgspecError as error:

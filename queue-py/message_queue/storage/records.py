@@ -45,7 +45,6 @@ _CORE: Final = b"\x00"
 _MOVED: Final = b"\x01"
 RUN_PUTS_PER_ENTRY: Final = 32
 """Replaying this many puts of a run takes about as long as replaying one entry."""
-_encoder = msgspec.msgpack.Encoder()
 _first = attrgetter("first")
 
 
@@ -123,7 +122,7 @@ def replay_cost(record: LogRecord | Moved) -> int:
 
 def encode(record: LogRecord | Moved) -> bytes:
     """Encode a record as a frame payload."""
-    return (_MOVED if type(record) is Moved else _CORE) + _encoder.encode(record)
+    return (_MOVED if type(record) is Moved else _CORE) + msgspec.msgpack.encode(record)
 
 
 def decode(payload: bytes | memoryview) -> LogRecord | Moved:

@@ -87,7 +87,6 @@ class SnapshotEnd(Struct, frozen=True, array_like=True, tag=3):
     clock: ClockRecord | None = None
 
 
-_encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final[msgspec.msgpack.Decoder[SnapshotState | SnapshotPage | SnapshotEnd]] = (
     msgspec.msgpack.Decoder(SnapshotState | SnapshotPage | SnapshotEnd)
 )
@@ -112,7 +111,7 @@ def snapshot_path(directory: Path) -> Path:
 
 def encode(part: SnapshotState | SnapshotPage | SnapshotEnd) -> bytes:
     """Encode one part of a snapshot as a frame."""
-    return encode_frame(_encoder.encode(part))
+    return encode_frame(msgspec.msgpack.encode(part))
 
 
 def pages(index: Index) -> Iterator[SnapshotPage]:

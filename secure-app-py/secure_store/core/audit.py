@@ -94,7 +94,7 @@ class StartMarker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def with_mac(self, key: bytes) -> StartMarker:
         """Return a copy whose `mac` field contains the HMAC under `key`."""
-        message = _encode((b"begin", self.seq, self.line_sha256, self.reason))
+        message = msgspec.json.encode((b"begin", self.seq, self.line_sha256, self.reason))
         mac = hmac.digest(key, b"secure-store/begin/1\0" + message, "sha256").hex()
         return msgspec.structs.replace(self, mac=mac)
 
@@ -111,7 +111,6 @@ class AuditWatermark(msgspec.Struct, frozen=True, array_like=True):
     line: int = 0
 
 
-_encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(AuditLine).decode
 
 
@@ -128,7 +127,7 @@ class LineEncoder:
 
     def encode(self, previous: bytes, entry: AuditEntry) -> tuple[bytes, bytes]:
         """Return the encoded line, including the newline, and its MAC."""
-        body = _encode(entry)
+        body = msgspec.json.encode(entry)
         mac = self._hmac.digest(previous + body)
         return b'%s,"mac":"%s"}\n' % (body[:-1], mac.hex().encode()), mac
 
@@ -160,7 +159,7 @@ def parse_line(raw: bytes) -> ParsedLine | None:
     mac = fields.pop("mac")
     if not re.fullmatch("(?:[0-9a-fA-F]{2})*", mac):  # Callers decode it with `bytes.fromhex`.
         return None
-    body = _encode(AuditEntry(**fields))
+    body = msgspec.json.encode(AuditEntry(**fields))
     if raw != b'%s,"mac":"%s"}\n' % (body[:-1], mac.encode()):
         return None
     return ParsedLine(line, body)

@@ -35,8 +35,6 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from mesi_cache.vendor.nodekit.system import files
 
-_encoder = msgspec.msgpack.Encoder()
-
 
 class WriteLog:
     """An append-only log of `LogEntry` records.
@@ -91,7 +89,7 @@ class WriteLog:
         """
         frames = bytearray()
         for entry in entries:
-            payload = _encoder.encode(entry)
+            payload = msgspec.msgpack.encode(entry)
             frames += len(payload).to_bytes(4, "little")
             frames += zlib.crc32(payload).to_bytes(4, "little")
             frames += payload

@@ -33,7 +33,6 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 MAX_CLOCK_SKEW_S = 5.0
 _MAX_LAST_TOKEN = 3 << 61  # Later tokens must still fit into a signed 64-bit integer.
 _Count = Annotated[int, Meta(ge=0, le=1 << 40)]
-_encode = msgspec.json.Encoder().encode
 
 
 class BackupHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -118,7 +117,7 @@ def is_intact(backup: Backup) -> bool:
     """Return whether a backup matches its checksum, which does not depend on JSON formatting."""
     digest = hashlib.sha256(b"%d" % backup.last_fencing_token)
     for hold in backup.holds:
-        digest.update(_encode(hold))
+        digest.update(msgspec.json.encode(hold))
     return digest.hexdigest() == backup.checksum
 
 
@@ -129,11 +128,11 @@ def encode_backup(snapshot: bytes) -> Iterator[bytes]:
 
     last_token, groups = export_holds(snapshot)
     digest = hashlib.sha256(b"%d" % last_token)
-    yield b'{"format":1,"created_at":%s,' % _encode(_now())
+    yield b'{"format":1,"created_at":%s,' % msgspec.json.encode(_now())
     yield b'"last_fencing_token":%d,"holds":[' % last_token
     separator = b"\n"
     for group in filter(None, groups):
-        rows = [_encode(_to_backup_hold(hold)) for hold in group]
+        rows = [msgspec.json.encode(_to_backup_hold(hold)) for hold in group]
         digest.update(b"".join(rows))
         yield separator + b",\n".join(rows)
         separator = b",\n"

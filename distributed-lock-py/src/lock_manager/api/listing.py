@@ -25,7 +25,6 @@ from lock_manager.core.locks.views import Edge, waiter_views
 # The work done between two yields to the event loop: rows encoded, or lock names scanned.
 ROWS_PER_CHUNK = 200
 NAMES_PER_STEP = 5_000
-_encode = msgspec.json.Encoder().encode
 
 
 def encode_locks(machine: LockMachine, now_ms: int, limit: int, after: str) -> Iterator[bytes]:
@@ -42,7 +41,7 @@ def encode_locks(machine: LockMachine, now_ms: int, limit: int, after: str) -> I
             count += 1
     yield b"]"
     if len(page) > limit:
-        yield b',"truncated":true,"next":' + _encode(page[limit - 1])
+        yield b',"truncated":true,"next":' + msgspec.json.encode(page[limit - 1])
     yield b"}"
 
 
@@ -76,7 +75,7 @@ def encode_lock(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[b
 def _encode_lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
     """Encode a lock with all its holders and waiters, in the format of `LockView`."""
     holds, entries = list(lock.iter_holds()), list(lock.queue_entries())
-    yield b'{"lock_name":' + _encode(lock.name) + b',"holders":['
+    yield b'{"lock_name":' + msgspec.json.encode(lock.name) + b',"holders":['
     yield from _encode_rows(holder_views(lock, holds, now_ms))
     yield b'],"waiters":['
     yield from _encode_rows(waiter_views(lock, entries, now_ms))
@@ -133,5 +132,5 @@ def _encode_rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:
     rows = iter(rows)
     separator = b""
     while chunk := list(islice(rows, ROWS_PER_CHUNK)):
-        yield separator + _encode(chunk)[1:-1]
+        yield separator + msgspec.json.encode(chunk)[1:-1]
         separator = b","

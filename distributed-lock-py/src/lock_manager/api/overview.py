@@ -21,7 +21,6 @@ from lock_manager.core.locks.views import WaiterView, waiter_views
 
 MAX_CLIENTS_SHOWN = 5  # How many holders and how many waiters are listed for each lock.
 T = TypeVar("T")
-_encode = msgspec.json.Encoder().encode
 
 
 class HolderSummary(msgspec.Struct, omit_defaults=True):
@@ -121,7 +120,7 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
     for name in top_names:
         lock = table.locks.get(name)
         if lock is not None:  # The lock may have been deleted since the search.
-            yield separator + _encode(_summarize(lock, now_ms))
+            yield separator + msgspec.json.encode(_summarize(lock, now_ms))
             separator = b","
     yield b'],"matching":%d}' % match_count
 

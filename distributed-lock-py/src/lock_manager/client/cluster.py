@@ -39,7 +39,6 @@ _ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
     errors.MisconfiguredError: Misconfigured,
 }
 
-_encode = msgspec.json.Encoder().encode
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -111,7 +110,7 @@ class Cluster(NodeGroup):
             "POST",
             path,
             Safety.IDEMPOTENT,
-            _encode(body),
+            msgspec.json.encode(body),
             wait_s=wait_s,
             on_send=on_send,
             lane=lane,

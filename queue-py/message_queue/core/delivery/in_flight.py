@@ -252,7 +252,6 @@ class Lease(Struct, frozen=True, array_like=True):
 
 
 _decoder = msgspec.msgpack.Decoder(list[Lease])
-_encoder = msgspec.msgpack.Encoder()
 
 
 def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
@@ -296,9 +295,9 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
         if entry.state is DELAYED:
             leases[-1] += (0, entry.due_ms)
     try:
-        return _encoder.encode(leases)
+        return msgspec.msgpack.encode(leases)
     except OverflowError:
-        return _encoder.encode([_split_lsn(Lease(*fields)) for fields in leases])
+        return msgspec.msgpack.encode([_split_lsn(Lease(*fields)) for fields in leases])
 
 
 def _split_lsn(lease: Lease) -> Lease:

@@ -32,7 +32,6 @@ Position = tuple[int, int]
 """The lineage of a topic's partition, and the LSN up to which a queue has the topic's messages."""
 position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
 _stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])
-_msgpack = msgspec.msgpack.Encoder()
 
 
 class NoSpace:
@@ -166,7 +165,7 @@ class TopicInbox:
 
         self._rejected.discard(key)
         self._uncommitted[key] = position
-        draft = SetDraft(key, _msgpack.encode((position[0], lsn_to_wire(position[1]))))
+        draft = SetDraft(key, msgspec.msgpack.encode((position[0], lsn_to_wire(position[1]))))
         self._machine.change_setting(token, result, draft, on_commit=commit, on_reject=finish)
 
     def forget(self, queue: str, topic: str, position: Position) -> None:

@@ -393,16 +393,15 @@ PRIORITY_BITS: Final = 4
 UNREADABLE_BYTES: Final = 256
 """The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""
 _decoder: Final[msgspec.msgpack.Decoder[Meta]] = msgspec.msgpack.Decoder(Meta)
-_encoder: Final = msgspec.msgpack.Encoder()
 _WITHOUT_PASS_THROUGH: Final = NO_PASS_THROUGH.as_keywords()
 _MARK_PREFIXES: Final = (
-    _encoder.encode(DedupeMark("", "", 0, 0))[:2],
-    _encoder.encode(DedupeMarks("", (), 0))[:2],
+    msgspec.msgpack.encode(DedupeMark("", "", 0, 0))[:2],
+    msgspec.msgpack.encode(DedupeMarks("", (), 0))[:2],
 )
 """The array header and the tag by which a mark is recognized without decoding it."""
 
 
-encode_meta: Final[Callable[[Meta], bytes]] = _encoder.encode
+encode_meta: Final[Callable[[Meta], bytes]] = msgspec.msgpack.encode
 """Encodes a meta for `PutDraft.meta`."""
 
 
@@ -430,7 +429,7 @@ def reduce_meta(raw: bytes) -> PlainMeta | bytes:
         return PlainMeta(meta.queue, priority, meta.enqueued_ms if meta.enqueued_ms > 0 else 0)
     if pass_through_values(meta) == NO_VALUES:
         return raw
-    return _encoder.encode(msgspec.structs.replace(meta, **_WITHOUT_PASS_THROUGH))
+    return msgspec.msgpack.encode(msgspec.structs.replace(meta, **_WITHOUT_PASS_THROUGH))
 
 
 def is_plain(meta: MessageMeta) -> bool:

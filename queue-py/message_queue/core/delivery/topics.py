@@ -80,7 +80,6 @@ Each entry stores the names of its targets.
 """
 Matches = dict[Filter, set[int]]
 """For each filter, the positions of the matching messages in a publish."""
-_msgpack = msgspec.msgpack.Encoder()
 
 
 class LogEntry(Struct, frozen=True):
@@ -365,7 +364,7 @@ class PartitionTopics:
                     publication.envelope,
                     publication.provisional_id,
                 )
-                entry = NewMessage(_msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
+                entry = NewMessage(msgspec.msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
                 entries.append(LogEntry(entry, len(queues), publication.provisional_id, position))
         return entries
 

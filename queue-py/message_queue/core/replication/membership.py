@@ -70,7 +70,6 @@ RESTORED_PUTS_PER_MS = 50
 """The pace of a slow successor. The next round waits until it would have finished."""
 RING_KEY = "ring"
 _decoder = msgspec.msgpack.Decoder(Membership)
-_encoder = msgspec.msgpack.Encoder()
 
 
 class Rebalancer:
@@ -301,7 +300,7 @@ class RingCoordinator:
     def _propose(self, ring: Membership) -> None:
         leadership = self._replicas[RING_PARTITION].leadership
         if leadership is not None:
-            seq = leadership.propose((SetDraft(RING_KEY, _encoder.encode(ring)),))
+            seq = leadership.propose((SetDraft(RING_KEY, msgspec.msgpack.encode(ring)),))
             self.pending = (leadership.epoch, seq, ring)
 
     # Committing and finishing changes

@@ -162,7 +162,6 @@ _provenance_decoder = msgspec.json.Decoder(Provenance)
 _topic_decoder = msgspec.json.Decoder(_TopicProvenance)
 _move_decoder = msgspec.msgpack.Decoder(DeadLetterMove)
 _redrive_decoder = msgspec.msgpack.Decoder(RedriveTask)
-_msgpack = msgspec.msgpack.Encoder()
 
 
 class DeadLetterMover:
@@ -214,7 +213,7 @@ class DeadLetterMover:
         key = DEAD_LETTER_NOTE + queue
         retry_s, status = _RETRY_RANGE_S[0], 503
         letters = tuple((lsn_to_wire(entry.lsn), entry.attempt) for entry in batch)
-        note = _msgpack.encode(DeadLetterMove(letters, tuple(entry.nack_reason for entry in batch)))
+        note = msgspec.msgpack.encode(DeadLetterMove(letters, tuple(entry.nack_reason for entry in batch)))
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
         while not leader.ended and (remaining := [entry for entry in batch if _is_moving(entry)]):
@@ -366,7 +365,7 @@ class DeadLetterMover:
         if op.queue in self.redriving:
             return error_response(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        if not await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task)):
+        if not await leader.store_note(REDRIVE_NOTE + op.queue, msgspec.msgpack.encode(task)):
             self.redriving.discard(op.queue)
             return error_response(503, "No quorum", 1, definite=False)
         progress = _RedriveProgress()
@@ -428,7 +427,7 @@ class DeadLetterMover:
             made_progress = await self._redrive_batch(queue, task, progress, skipped)
             if progress.moved > task.moved and not leader.ended:
                 task = replace(task, moved=progress.moved)
-                leader.machine.store_note(0, REDRIVE_NOTE + queue, _msgpack.encode(task))
+                leader.machine.store_note(0, REDRIVE_NOTE + queue, msgspec.msgpack.encode(task))
                 leader.process_output()
             if made_progress is None:
                 break

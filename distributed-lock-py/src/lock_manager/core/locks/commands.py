@@ -301,13 +301,12 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     rules: int = 0  # See RULES_VERSION. Batches from the first release have 0.
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Batch)
 
 
 def encode_batch(batch: Batch) -> bytes:
     """Encode a batch as the payload of a log entry."""
-    return _encoder.encode(batch)
+    return msgspec.msgpack.encode(batch)
 
 
 def decode_batch(payload: bytes) -> Batch:
@@ -352,4 +351,4 @@ def fingerprint(command: Acquire | Release) -> bytes:
 
     Eight bytes are enough, because hashes are compared only between requests with the same ID.
     """
-    return hashlib.blake2b(_encoder.encode(command), digest_size=8).digest()
+    return hashlib.blake2b(msgspec.msgpack.encode(command), digest_size=8).digest()

@@ -50,7 +50,6 @@ def request_key(client_id: str, request_id: str) -> str:
 CacheRow = tuple[int, str, CachedReply]  # In a snapshot: the expiry time, the key and the entry.
 EncodedRow = tuple[int, str, msgspec.Raw]  # The same, with an encoded entry.
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(CachedReply).decode
 
 
@@ -115,7 +114,7 @@ class ReplyCache:
 
     def add_waiting(self, key: str, fingerprint: bytes, ticket: int, now_ms: int) -> None:
         """Record a request that is waiting on `ticket`."""
-        entry = _encode(CachedReply(fingerprint, ticket))
+        entry = msgspec.msgpack.encode(CachedReply(fingerprint, ticket))
         if key.startswith(SESSION_PREFIX):
             self.sessions.record(key, entry, now_ms, is_waiting=True)
         else:
@@ -125,7 +124,7 @@ class ReplyCache:
         """Record the reply to a request."""
         cached = CachedReply(fingerprint, 0, reply)
         if key.startswith(SESSION_PREFIX):
-            self.sessions.record(key, _encode(cached), now_ms)
+            self.sessions.record(key, msgspec.msgpack.encode(cached), now_ms)
         else:
             self._append(now_ms + RETAIN_MS, key, cached)
 
@@ -133,7 +132,7 @@ class ReplyCache:
         if not self._blocks or len(self._blocks[-1].keys) == BLOCK_SIZE:
             self._blocks.append(ReplyBlock())
         block = self._blocks[-1]
-        entry = self._by_key[key] = _encode(cached)
+        entry = self._by_key[key] = msgspec.msgpack.encode(cached)
         block.expiry_times_ms.append(expires_ms)
         block.keys.append(key)
         block.entries.append(entry)
@@ -186,6 +185,6 @@ class ReplyCache:
         """Add rows from a snapshot. They must be in order of expiry."""
         for expires_ms, key, cached in rows:
             if cached.reply is None:
-                self._by_key[key] = _encode(cached)
+                self._by_key[key] = msgspec.msgpack.encode(cached)
             else:
                 self._append(expires_ms, key, cached)

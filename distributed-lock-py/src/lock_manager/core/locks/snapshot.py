@@ -92,7 +92,6 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     sessions: list[memoryview] = []  # Each chunk is an encoded list of SessionRow.
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
 _lock_rows_decoder = msgspec.msgpack.Decoder(list[LockRow])
 _cache_rows_decoder = msgspec.msgpack.Decoder(list[CacheRow])
@@ -124,7 +123,7 @@ class SnapshotWriter:
         waiting_keys = [
             ticket.request_key for ticket in machine.tickets.values() if ticket.request_key
         ]
-        self._request_chunks = [_encoder.encode(machine.reply_cache.waiting_rows(waiting_keys))]
+        self._request_chunks = [msgspec.msgpack.encode(machine.reply_cache.waiting_rows(waiting_keys))]
         self._header = _Snapshot(
             machine.required_rules,
             machine.applied_index,
@@ -177,15 +176,15 @@ class SnapshotWriter:
                 preserved_locks.get(lock) or build_lock_row(lock, preserved_leases)
                 for lock in self._locks[start : self._offset]
             ]
-            self._lock_chunks.append(_encoder.encode(rows))
+            self._lock_chunks.append(msgspec.msgpack.encode(rows))
             return True
         if self._reply_blocks:
             block, start, stop = self._reply_blocks.popleft()
-            self._request_chunks.append(_encoder.encode(block.rows(start, stop)))
+            self._request_chunks.append(msgspec.msgpack.encode(block.rows(start, stop)))
             return True
         start = len(self._session_chunks) * ROWS_PER_STEP
         if session_rows := self._session_rows[start : start + ROWS_PER_STEP]:
-            self._session_chunks.append(_encoder.encode(session_rows))
+            self._session_chunks.append(msgspec.msgpack.encode(session_rows))
             return True
         self.close()
         return False
@@ -212,7 +211,7 @@ class SnapshotWriter:
                     # The MessagePack "bin 32" format.
                     parts += (b"\xc6" + len(chunk).to_bytes(4, "big"), chunk)
             else:
-                parts.append(_encoder.encode(getattr(self._header, name)))
+                parts.append(msgspec.msgpack.encode(getattr(self._header, name)))
         return parts
 
 
