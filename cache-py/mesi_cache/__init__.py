@@ -10,10 +10,12 @@ explains how each memoized result is computed once for the whole cluster.
 
 from __future__ import annotations
 
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 from mesi_cache import _compat  # This also registers the earlier module names.
+from mesi_cache.vendor.nodekit.compat import list_names
 
 if TYPE_CHECKING:
     from mesi_cache.client import CacheClient
@@ -84,5 +86,4 @@ def __getattr__(name: str) -> object:
     return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
 
 
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__dir__ = partial(list_names, __name__)

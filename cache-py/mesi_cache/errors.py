@@ -7,6 +7,7 @@ from typing import Any
 
 from mesi_cache.core.step import Unavailable
 from mesi_cache.log_labels import redact_long_key
+from mesi_cache.vendor.nodekit.client.errors import PicklableError
 from mesi_cache.vendor.nodekit.client.redaction import Redacted
 
 
@@ -27,16 +28,12 @@ class Entry(Redacted):
     ttl: float | None
 
 
-class CacheError(Exception):
+class CacheError(PicklableError):
     """Base class of the cache's exceptions.
 
     A message shows a digest in place of a cache key of 16 or more characters, because such a key
     may be a session ID. The `key` attribute, where it exists, holds the key itself.
     """
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Support pickling. The default would call `__init__` with only the message."""
-        return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class CacheUnavailable(CacheError):

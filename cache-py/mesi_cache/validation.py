@@ -15,7 +15,7 @@ from mesi_cache.core.stored_form import (
     MAX_STORED_KEY_BYTES,
     shorten_key,
 )
-from mesi_cache.vendor.nodekit.formats.json_codec import to_json
+from mesi_cache.vendor.nodekit.formats import json_codec
 
 MAX_TTL_S = 10 * 365 * 86_400
 MAX_IDEMPOTENCY_KEY_LENGTH = 256
@@ -25,8 +25,7 @@ HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
-_decode = msgspec.json.Decoder().decode
-# Slower, but accepts huge numbers.
+# Slower than `json_codec.decode`, but accepts huge numbers.
 _decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 
@@ -73,7 +72,7 @@ def choose_idempotency_key(idempotency_key: str | None, once: str | None) -> str
 def decode(text: bytes | msgspec.Raw) -> Any:
     """Decode a stored value as `json.loads` would."""
     try:
-        return _decode(text)
+        return json_codec.decode(text)
     except msgspec.ValidationError:  # A number is outside the range of float.
         return _decode_any_size(text)
 
@@ -87,8 +86,10 @@ def encode(value: Any) -> bytes:
     """
     if type(value) is msgspec.Raw:  # Already JSON text.
         return compact(value)
-    encoded = to_json(value, "value")
-    if type(value) is not str and encoded != msgspec.json.encode(value):  # They differ only for Decimal.
+    encoded = json_codec.to_json(value, "value")
+    if type(value) is not str and encoded != msgspec.json.encode(
+        value
+    ):  # They differ only for Decimal.
         raise TypeError("value: a Decimal would be read back as a float: convert it with str()")
     return encoded
 

@@ -20,7 +20,6 @@ from .static import DASHBOARD_HEADERS, DOCS_HEADERS, StaticFiles
 PROMETHEUS = "text/plain; version=0.0.4; charset=utf-8"
 # Interval of the periodic event named `figures`, which carries the same data as GET /metrics.
 METRICS_INTERVAL_S = 0.5
-encode = msgspec.json.Encoder().encode
 
 
 class EventsQuery(msgspec.Struct):
@@ -112,7 +111,7 @@ def with_common_routes(
         return list(dict.fromkeys((*warnings, *current_warnings())))
 
     def status(request: Request) -> None:
-        request.respond(encode(node.status()))
+        request.respond(msgspec.json.encode(node.status()))
 
     def readyz(request: Request) -> None:
         respond_with_readiness(request, node.not_ready_reason(), all_warnings())
@@ -124,7 +123,7 @@ def with_common_routes(
                 body += common_metrics.format(all_warnings())
             request.respond(body, content_type=PROMETHEUS)
         else:
-            request.respond(encode(node.metrics_json()))
+            request.respond(msgspec.json.encode(node.metrics_json()))
 
     def openapi(request: Request) -> None:
         request.respond(openapi_json)
@@ -244,7 +243,7 @@ def with_common_routes(
             path_params={"file": 'The name of the file. Example: "page.css"'},
         ),
     )
-    openapi_json = encode(openapi_document(all_routes, title, version, error_type))
+    openapi_json = msgspec.json.encode(openapi_document(all_routes, title, version, error_type))
     return all_routes
 
 
@@ -258,7 +257,7 @@ def respond_with_readiness(request: Request, reason: str | None, warnings: Seque
     details = {"warnings": warnings} if warnings else {}
     if reason is not None:
         raise not_ready(reason, **details)
-    request.respond(encode({"status": "ready", **details}))
+    request.respond(msgspec.json.encode({"status": "ready", **details}))
 
 
 def not_ready(reason: str, **details: Any) -> ApiError:

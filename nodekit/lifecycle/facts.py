@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, StrEnum
+from typing import TypeVar
 
 import msgspec
+
+T = TypeVar("T")
 
 
 class Condition(StrEnum):
@@ -160,6 +163,13 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sightings: Mapping[str, Sighting] = {}
     processes: Mapping[str, int] = {}
     detail: bytes = b""
+
+    def decode_detail(self, detail_type: type[T]) -> T:
+        """Decode `detail`. An invalid one proves nothing, so it becomes the type's defaults."""
+        try:
+            return msgspec.msgpack.decode(self.detail, type=detail_type)
+        except msgspec.DecodeError:
+            return detail_type()
 
     def is_foreign_to(self, cluster_id: str) -> bool:
         """Return whether the sender is known to belong to a cluster other than the given one."""

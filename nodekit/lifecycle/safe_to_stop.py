@@ -84,5 +84,5 @@ def _address(url: str) -> str:
 
 
 def _state(status: Mapping[str, Any]) -> str:
-    # Releases before 0.5.0 report no state, so only the service's quorums can exclude them.
+    # The store's witness reports no state, so only the service's quorums can exclude it.
     return str((status.get("directory") or {}).get("state", State.SERVING))

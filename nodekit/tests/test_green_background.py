@@ -93,7 +93,7 @@ sys.setswitchinterval(0.0001)
 with socket.create_server(("127.0.0.1", 0)) as listener:
     settings = Settings("test", (f"http://localhost:{listener.getsockname()[1]}",))
     pending = blocking.submit(connect_repeatedly(settings.nodes.preferred))
-    while not pending.done():
+    while not pending._finished.is_set:
         for _ in range(100):
             threading.enumerate()  # This takes the same lock as starting a thread does.
         time.sleep(0)

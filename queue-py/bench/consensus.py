@@ -22,7 +22,7 @@ import msgspec
 
 from lock_manager.core import raft
 from message_queue.core import replication
-from message_queue.core.messages import Ack, Frame, LogEntry, PeerMessage, frame_decoder, put_entry
+from message_queue.core.messages import Ack, Frame, LogEntry, PeerMessage, put_entry
 from message_queue.core.replication.state import RecordSet
 
 META = b"m" * 24
@@ -73,7 +73,7 @@ class QueueReplication:
         """Deliver messages until none are left."""
         while self.inbox:
             recipient, raw = self.inbox.popleft()
-            frame = frame_decoder.decode(raw)
+            frame = msgspec.msgpack.decode(raw, type=Frame)
             node = self.nodes[recipient]
             self.apply_effects(
                 recipient,

@@ -4,10 +4,11 @@ The asyncio client and its exceptions are available here. The blocking client ha
 `message_queue.blocking`.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 from message_queue import _compat  # noqa: F401 - registers the earlier module names
+from message_queue.vendor.nodekit.compat import import_from_client, list_names
 
 __version__ = "0.7.0"
 __all__ = [
@@ -39,12 +40,5 @@ if TYPE_CHECKING:
         WrongService,
     )
 else:
-
-    def __getattr__(name: str) -> Any:
-        """Import the client on first use, so that a node does not load it."""
-        if name in __all__:
-            return getattr(import_module("message_queue.client"), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
+    __getattr__ = partial(import_from_client, __name__)
+    __dir__ = partial(list_names, __name__)

@@ -4,10 +4,11 @@ The asyncio client, its results and its exceptions can be imported from this pac
 `secure_store.blocking` has the blocking client.
 """
 
-from importlib import import_module
+from functools import partial
 from typing import TYPE_CHECKING
 
 from secure_store import _compat  # noqa: F401 - registers the earlier module names
+from secure_store.vendor.nodekit.compat import import_from_client, list_names
 
 if TYPE_CHECKING:
     from secure_store.client import (
@@ -51,13 +52,5 @@ __all__ = [
     "WrongService",
 ]
 
-
-def __getattr__(name: str) -> object:
-    """Import the client on first use, so that a node starts without it."""
-    if name in __all__:
-        return getattr(import_module("secure_store.client"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__ = partial(import_from_client, __name__)
+__dir__ = partial(list_names, __name__)

@@ -58,7 +58,6 @@ _clear_decoder = msgspec.json.Decoder(schemas.Clear)
 _cancel_decoder = msgspec.json.Decoder(schemas.CancelWrites)
 _join_decoder = msgspec.json.Decoder(schemas.Join)
 _leave_decoder = msgspec.json.Decoder(schemas.Leave)
-_encode = msgspec.json.Encoder().encode
 
 MaybeCoroutine = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
 
@@ -122,7 +121,7 @@ class Handlers:
             return None
         if self._log.admit():
             self._log.write(describe_response(key, hit))
-        return _encode(read_body(key, hit))
+        return msgspec.json.encode(read_body(key, hit))
 
     def _encode_response(self, key: str, operation: Operation | None, response: Response) -> bytes:
         """Log the result of a request for one key, and return the body or raise `ApiError`."""
@@ -132,7 +131,7 @@ class Handlers:
                     key, response, "DELETE" if isinstance(operation, Delete) else "WRITE"
                 )
             )
-        return _encode(response_body(key, operation, response))
+        return msgspec.json.encode(response_body(key, operation, response))
 
     def write(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
@@ -198,7 +197,9 @@ class Handlers:
             raise unavailable(response, key)
         if response.outcome.status == "absent":
             raise ApiError(404, "Key not found")
-        request.respond(_encode(responses.VersionResponse("ok", key, response.outcome.version)))
+        request.respond(
+            msgspec.json.encode(responses.VersionResponse("ok", key, response.outcome.version))
+        )
 
     # --- Binary values ---
 
@@ -219,7 +220,7 @@ class Handlers:
         idempotency_key = schemas.idempotency_key(request.headers)
         response = await self._service.change(shorten_key(key), operation, idempotency_key)
         written = cast("responses.WriteResponse", response_body(key, operation, response))
-        request.respond(_encode(responses.VersionResponse("ok", key, written.version)))
+        request.respond(msgspec.json.encode(responses.VersionResponse("ok", key, written.version)))
 
     # --- Batches ---
 
@@ -239,7 +240,7 @@ class Handlers:
             chunk_size = (MAX_READ_BYTES - size) * len(results) // max(1, size)
             chunk_size = min(max(1, chunk_size), MAX_READ_CHUNK)
         results += [{"key": key, "error": "Answer is full"} for key in keys[len(results) :]]
-        request.respond(_encode({"results": results}))
+        request.respond(msgspec.json.encode({"results": results}))
 
     async def mwrite(self, request: Request) -> None:
         """Handle `POST /mwrite`."""
@@ -266,7 +267,7 @@ class Handlers:
             batch_item(key, operation, response)
             for (key, operation), response in zip(changes, writes, strict=True)
         ]
-        request.respond(_encode({"results": results}))
+        request.respond(msgspec.json.encode({"results": results}))
 
     async def cancel(self, request: Request) -> None:
         """Handle `POST /cancel`."""
@@ -281,7 +282,7 @@ class Handlers:
             if isinstance(response, Unavailable):
                 raise unavailable(response, key)
             results.append(responses.cancel_result(key, response.outcome))
-        request.respond(_encode(responses.CancelResponse(results)))
+        request.respond(msgspec.json.encode(responses.CancelResponse(results)))
 
     async def clear(self, request: Request) -> None:
         """Handle `POST /clear`."""
@@ -295,9 +296,9 @@ class Handlers:
         if isinstance(progress, Unavailable):
             raise unavailable(progress, prefix)
         if progress.next_cursor is None:
-            request.respond(_encode(responses.ClearResponse("ok", *progress)))
+            request.respond(msgspec.json.encode(responses.ClearResponse("ok", *progress)))
         else:
-            request.respond(_encode(responses.ClearResponse("partial", *progress)), 202)
+            request.respond(msgspec.json.encode(responses.ClearResponse("partial", *progress)), 202)
 
     # --- Diagnostics ---
 
@@ -318,12 +319,14 @@ class Handlers:
         entry = await self._service.directory(stored_key)
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
-        request.respond(_encode(entry))
+        request.respond(msgspec.json.encode(entry))
 
     async def copies(self, request: Request) -> None:
         """Handle `GET /copies`."""
         params = convert_query(request.query(), schemas.CopiesQuery)
-        request.respond(_encode(await self._service.copies(params.search, params.after)))
+        request.respond(
+            msgspec.json.encode(await self._service.copies(params.search, params.after))
+        )
 
     def readyz(self, request: Request) -> None:
         """Handle `GET /readyz`."""
@@ -333,7 +336,7 @@ class Handlers:
 
     def members(self, request: Request) -> None:
         """Handle `GET /members`."""
-        request.respond(_encode(self._service.members()))
+        request.respond(msgspec.json.encode(self._service.members()))
 
     async def join(self, request: Request) -> None:
         """Handle `POST /admin/join`."""
@@ -354,21 +357,23 @@ class Handlers:
             for address in (part.strip().rstrip("/") for part in addr.split(","))
         )
         status, body = await self._service.change_members(kind, urls, lost=lost)
-        request.respond(_encode(body), status)
+        request.respond(msgspec.json.encode(body), status)
 
     def peer_name(self, request: Request) -> None:
         """Return this node's member name and store to the coordinator that is admitting it."""
         check_secret(request, self._secret)
         if self._service.membership.is_joining_outdated_cluster:  # It must not admit this node.
             raise ApiError(409, "Nobody there wants to join", detail=OUTDATED_PEER)
-        request.respond(_encode({"name": self._service.name, "store": self._service.store}))
+        request.respond(
+            msgspec.json.encode({"name": self._service.name, "store": self._service.store})
+        )
 
     async def peer_join(self, request: Request) -> None:
         """Handle the join request of a node that was started with `--join`."""
         check_secret(request, self._secret)
         addr = decode_json(request.body, _join_decoder).addr
         status, body = await self._service.change_members("join", addr, lost=False)
-        request.respond(_encode(body), status)
+        request.respond(msgspec.json.encode(body), status)
 
     def peer_routes(self) -> tuple[Route, ...]:
         """Return the routes for other members, which use the cluster secret instead of a token."""

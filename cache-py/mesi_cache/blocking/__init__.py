@@ -17,6 +17,7 @@ workers. They are closed when the interpreter exits.
 
 # `CacheNode` loads lazily and needs this class, whose import fails after the main thread ends.
 from concurrent.futures import ThreadPoolExecutor as _ThreadPoolExecutor  # noqa: F401 - see above
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -38,6 +39,7 @@ from mesi_cache.errors import (
     WrongService,
 )
 from mesi_cache.serializers import PickleSerializer, Serializer
+from mesi_cache.vendor.nodekit.compat import list_names
 from mesi_cache.vendor.nodekit.config.errors import ConfigError
 
 __all__ = [
@@ -71,5 +73,4 @@ else:
             return import_module(f"{__name__}.node").CacheNode
         return import_submodule(__name__, name)
 
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
+    __dir__ = partial(list_names, __name__)

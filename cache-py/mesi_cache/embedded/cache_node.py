@@ -40,6 +40,7 @@ from mesi_cache.serializers import Serializer
 from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from mesi_cache.vendor.nodekit.client.runtime.forking import check as check_fork
+from mesi_cache.vendor.nodekit.formats import json_codec
 
 HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
 
@@ -54,9 +55,8 @@ _HitPath = tuple[
     int,
     Callable[[bytes], Any],
 ]
-_decode = msgspec.json.Decoder().decode
 # Used while the node is not serving. It has no lines, so every lookup misses.
-_NO_HIT_PATH: _HitPath = ({}, lambda _: None, Counters(), {}, 0, _decode)
+_NO_HIT_PATH: _HitPath = ({}, lambda _: None, Counters(), {}, 0, json_codec.decode)
 
 
 class CacheNode(MemberOperations, Memoizer, AsyncOnly):
@@ -201,7 +201,7 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
             counts,
             node.conflicts,
             host.thread,
-            _decode,
+            json_codec.decode,
         )
 
     async def __aenter__(self) -> Self:

@@ -156,7 +156,9 @@ class CallKeys:
                 case _:
                     positional.append(canonical_text(value, expected))
         if named or (self._kwargs_are_ambiguous and positional and positional[-1].startswith("{")):
-            texts = (f"{msgspec.json.encode(name).decode()}:{named[name]}" for name in sorted(named))
+            texts = (
+                f"{msgspec.json.encode(name).decode()}:{named[name]}" for name in sorted(named)
+            )
             positional.append(f"{{{','.join(texts)}}}")
         return f"[{','.join(positional)}]"
 

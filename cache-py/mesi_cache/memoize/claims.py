@@ -115,7 +115,9 @@ class ClaimWriter:
         def build() -> tuple[bytes, float]:
             failures = self.claim.failures + has_failed
             if is_first_run and not self.claim.reruns:
-                return msgspec.json.encode(Claim(self.claim.generation, "", failures=failures)), RELEASED_TTL_S
+                return msgspec.json.encode(
+                    Claim(self.claim.generation, "", failures=failures)
+                ), RELEASED_TTL_S
             return self._encode_claim(failures=failures), CLAIM_TTL_S
 
         await self._update(build)

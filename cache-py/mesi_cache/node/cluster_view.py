@@ -4,8 +4,8 @@ This module is idle while no dashboard is open. A node with an open dashboard se
 other members once per second. Each of them then reports its line changes four times per second in
 an `Activity` message. A report contains only the net change of each line, and has a limited size.
 
-A member responds to the first `Watch` with its counters at once, and the node publishes them as soon
-as all connected members have responded. A new dashboard therefore waits for no interval.
+A member responds to the first `Watch` with its counters at once, and the node publishes them as
+soon as all connected members have responded. A new dashboard therefore waits for no interval.
 
 `GET /events` always streams the state changes of this node's lines and peer connections. It sends
 the cluster-wide `lines` and `nodes` events only if its `kinds` parameter lists them.

@@ -6,10 +6,11 @@ names for programs without asyncio.
 
 from __future__ import annotations
 
-from importlib import import_module
+from functools import partial
 from typing import TYPE_CHECKING
 
 from lock_manager import _compat  # noqa: F401 - registers the earlier module names
+from lock_manager.vendor.nodekit.compat import import_from_client, list_names
 
 if TYPE_CHECKING:
     from lock_manager.client import (
@@ -53,13 +54,5 @@ __all__ = [
     "WrongService",
 ]
 
-
-def __getattr__(name: str) -> object:
-    """Import the client on first use, so that a node does not load it."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.client"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__ = partial(import_from_client, __name__)
+__dir__ = partial(list_names, __name__)

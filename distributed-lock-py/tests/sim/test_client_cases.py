@@ -284,6 +284,30 @@ def test_deadlock_is_reported_only_to_tasks_that_hold_locks() -> None:
     simulate(main)
 
 
+def test_restarted_client_gets_no_deadlock_from_its_earlier_holds() -> None:
+    async def main(service: SimulatedService) -> None:
+        async def hold_a_and_wait_for_b(client: LockClient) -> None:
+            async with client.lock("a", lock_type="shared"):
+                await use_lock(client, "b")
+
+        async with (
+            LockClient(service.urls, client_id="ann") as earlier,
+            LockClient(service.urls, client_id="ann") as restarted,
+            LockClient(service.urls) as bob,
+            asyncio.timeout(60),
+        ):
+            holds = [use_lock(earlier, "a", 3.0, lock_type="shared"), use_lock(earlier, "b", 3.0)]
+            tasks = [asyncio.create_task(hold) for hold in holds]
+            await asyncio.sleep(0.5)
+            tasks.append(asyncio.create_task(hold_a_and_wait_for_b(bob)))
+            await asyncio.sleep(0.5)
+            token = await use_lock(restarted, "a")
+            assert token > await tasks[0]
+            await asyncio.gather(*tasks)
+
+    simulate(main)
+
+
 async def use_pair(client: LockClient, first: str, second: str) -> None:
     async with client.lock(first, wait=600):
         await asyncio.sleep(0.1)

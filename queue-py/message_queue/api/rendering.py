@@ -77,7 +77,10 @@ def render_message(partition: int, message_slice: Slice, with_receipt: bool) -> 
 
     `/consume` includes the receipt, and `/peek` does not.
     """
-    message_id, queue = id_bytes(partition, message_slice.first), msgspec.json.encode(message_slice.queue)
+    message_id, queue = (
+        id_bytes(partition, message_slice.first),
+        msgspec.json.encode(message_slice.queue),
+    )
     return b'{"id":"%b","queue":%b,"body":%b%b' % (
         message_id,
         queue,
@@ -170,4 +173,6 @@ def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
 
 async def encode_json_list(items: Iterable[object]) -> bytes:
     """Encode a list of any length as JSON, yielding to the event loop between chunks."""
-    return b"[%b]" % b",".join([msgspec.json.encode(chunk)[1:-1] async for chunk in iter_chunks(items)])
+    return b"[%b]" % b",".join(
+        [msgspec.json.encode(chunk)[1:-1] async for chunk in iter_chunks(items)]
+    )

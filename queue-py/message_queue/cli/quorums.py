@@ -10,9 +10,6 @@ from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
 def find_quorums(ring: Mapping[str, Any], statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
     """Yield one quorum for each set of replicas, given `/ring` and each node's `/status`."""
-    if outdated := sorted(name for name, status in statuses.items() if "lagging" not in status):
-        yield f"release 0.4.0 or earlier runs on {', '.join(outdated)}: use the command of 0.5.0"
-        return
     if ring["change"] is not None:
         yield f"a {ring['change']['kind']} of {ring['change']['addr']} is in progress"
     lagging = {position for status in statuses.values() for position in status["lagging"]}

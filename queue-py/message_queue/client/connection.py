@@ -233,8 +233,6 @@ class StreamConnection:
                 in_doubt |= request.sends > 0
                 break
             in_doubt |= request.sends > 1
-            if reply.status == 400 and item.pop("reason", None):
-                continue  # Releases up to 0.6.0 reject a nack that has a reason.
             if reply.status not in _TEMPORARY_STATUSES or (
                 reply.status != 503 and reply.definite and not waits_for_room
             ):

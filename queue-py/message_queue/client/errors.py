@@ -8,15 +8,8 @@ from typing import Any
 from message_queue.vendor.nodekit.client import errors as node_errors
 
 
-class QueueError(Exception):
+class QueueError(node_errors.PicklableError):
     """Base class of all errors that the queue client raises."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Support pickling, which process pools use to pass exceptions between processes.
-
-        The default implementation would call `__init__` with only the message.
-        """
-        return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class Refused(QueueError):

@@ -33,9 +33,10 @@ class Reply(msgspec.Struct, gc=False):
     """A receipt for all the messages of a delivery."""
     visibility_ms: int | None = None
     """The queue's lease duration, present if the subscription did not specify one."""
-    node: str | None = None
+    node: str = ""
     owners: list[str | None] | None = None
-    max_frame_bytes: int | None = None
+    max_frame_bytes: int = 0
+    """The node's limit on a frame. An item with `owners` always has this field and `node`."""
     gathers_acks: bool = False
 
     @property

@@ -574,7 +574,6 @@ LogRecord = (
     | ReleaseRecord
 )
 
-frame_decoder: Final = msgspec.msgpack.Decoder(Frame)
 record_decoder: Final[msgspec.msgpack.Decoder[LogRecord]] = msgspec.msgpack.Decoder(LogRecord)
 
 

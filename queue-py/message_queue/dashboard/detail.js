@@ -184,16 +184,15 @@ export class QueueDetail {
         </span>
       </div>`;
     if (!stats) return html`<section key=${name}>${head}${this.#error && html`<p class="bad" role="alert">${this.#error}</p>`}</section>`;
-    const count = (value) => (value === undefined ? "–" : formatNumber(value)); // An owner that runs 0.6.0 lacks some.
     return html`
       <section key=${name}>${head}
         ${stats.cause && html`<p class="cause warn">${stats.cause}</p>`}
         <dl class="figures">
-          <${Metric} label="Consumers">${count(stats.consumers)}<//>
-          <${Metric} label="Waiting consumers">${count(stats.waiting_consumers)}<//>
+          <${Metric} label="Consumers">${formatNumber(stats.consumers)}<//>
+          <${Metric} label="Waiting consumers">${formatNumber(stats.waiting_consumers)}<//>
           <${Metric} label="Oldest">${formatAge(stats.oldest_age_ms, stats.at) || "none"}<//>
           <${Metric} label="Size">${formatBytes(stats.bytes)}<//>
-          <${Metric} label="Arrived / acked / failed, under this owner">${[stats.arrived, stats.acked, stats.failed].map(count).join(" / ")}<//>
+          <${Metric} label="Arrived / acked / failed, under this owner">${[stats.arrived, stats.acked, stats.failed].map(formatNumber).join(" / ")}<//>
         </dl>
         <${Traffic} history=${this.#history} depths=${DEPTHS} />
         <div class="states" role="group" aria-label="Messages by state">
@@ -225,8 +224,8 @@ export class QueueDetail {
 
   #renderMessages() {
     const { messages = [], omitted = 0, at } = this.#page ?? {};
-    // The tab's count also covers leased dead letters, and an owner that runs 0.6.0 does not report `omitted`.
-    const total = this.#page && (this.#tab === "dead" || !("acked" in this.stats)) ? this.stats[this.#tab] : messages.length + omitted;
+    // The tab's count also covers leased dead letters.
+    const total = this.#page && this.#tab === "dead" ? this.stats[this.#tab] : messages.length + omitted;
     const canShowMore = messages.length === this.#peekLimit && this.#peekLimit < MAX_ROWS;
     const hasDeadLetters = this.#shows("source");
     const columns = [

@@ -56,7 +56,7 @@ const nodesLoader = new Loader(async () => {
   ({ nodes } = await live.request("nodes"));
   history.record(countLeaderless() ? {} : Object.fromEntries(nodes.filter(({ status }) => status).map(({ id, status }) => [id, {
     gauges: { messages: status.messages },
-    counters: status.traffic ?? { arrived: null, acked: null, failed: null }, // A node of 0.6.0 does not report it.
+    counters: status.traffic,
     epoch: `${status.incarnation}/${status.owned_partitions}`,
     clockMs: status.cluster_ms,
   }])));

@@ -36,6 +36,7 @@ from message_queue.sqs.protections import warn_if_requested
 from message_queue.sqs.sns.attributes import CREATED_BY_SNS, to_new_topic_changes
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.formats import strict_json
+from message_queue.vendor.nodekit.formats.json_codec import stringify_values
 from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
@@ -248,7 +249,7 @@ def _queue(name: str, entry: Any) -> dict[str, Any]:
     declaration = msgspec.convert(entry, QueueDeclaration)
     changes = {key: value for key, value in entry.items() if key != "sqs"}
     if "sqs" in entry:
-        requested = attributes.normalize(_to_strings(declaration.sqs))
+        requested = attributes.normalize(stringify_values(declaration.sqs))
         attributes.check_queue_name(
             name, {"FifoQueue": str(name.endswith(".fifo")).lower()} | requested
         )
@@ -275,17 +276,9 @@ def _topic_attributes(name: str, entry: Any) -> dict[str, str | None]:
     """Convert the declaration of a topic into the changes for a `ConfigureTopic` operation."""
     if "sns" not in entry:
         return {}
-    requested = _to_strings(msgspec.convert(entry, TopicDeclaration).sns)
+    requested = stringify_values(msgspec.convert(entry, TopicDeclaration).sns)
     requested.setdefault("FifoTopic", str(name.endswith(".fifo")))
     return {**CREATED_BY_SNS, **to_new_topic_changes(name, requested)}
-
-
-def _to_strings(values: dict[str, Any]) -> dict[str, str]:
-    """Convert JSON values into the strings that SQS and SNS expect as attributes."""
-    return {
-        name: value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        for name, value in values.items()
-    }
 
 
 def _subscription(entry: dict[str, Any]) -> Subscription:

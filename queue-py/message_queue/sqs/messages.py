@@ -37,6 +37,7 @@ from message_queue.sqs.errors import (
     missing_parameter,
 )
 from message_queue.sqs.schemas import AttributeValue, AttributeValues, SendMessage
+from message_queue.vendor.nodekit.formats import json_codec
 
 ACCOUNT: Final = "000000000000"
 MAX_MESSAGE_BYTES: Final = 1 << 20
@@ -58,7 +59,6 @@ _FIFO_NEEDS_ID: Final = (
     "provided explicitly"
 )
 _WRONG_QUEUE_TYPE: Final = "The request include parameter that is not valid for this queue type."
-_decode: Final = msgspec.json.Decoder().decode
 
 
 class QueueOptions(Struct, frozen=True):
@@ -393,7 +393,7 @@ def to_sqs_message(
 ) -> ReceivedMessage:
     """Convert a delivered message to the SQS format, with `handle` as its receipt handle."""
     raw = bytes(delivered.body)
-    text = _decode(raw) if raw.startswith(b'"') else raw.decode()
+    text = json_codec.decode(raw) if raw.startswith(b'"') else raw.decode()
     body = text.encode()
     message = ReceivedMessage(
         # A dead letter keeps the ID that its sender received.

@@ -96,9 +96,14 @@ def stored_runs(record: LogRecord | Moved) -> Iterator[StoredRun]:
                 bodies = [copy.body for copy in puts]
                 lsn, sizes = pack_lsn(puts[0].epoch, puts[0].seq), array("I", map(len, bodies))
                 yield StoredRun(partition, lsn, puts[0].meta, sizes, b"".join(bodies))
-        case EpochRecord() | SealRecord() | WithdrawRecord() | ClockRecord() | CheckpointRecord():
-            return
-        case ReleaseRecord():
+        case (
+            EpochRecord()
+            | SealRecord()
+            | WithdrawRecord()
+            | ClockRecord()
+            | CheckpointRecord()
+            | ReleaseRecord()
+        ):
             return
         case _:
             assert_never(record)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from secure_store.vendor.nodekit.client.errors import PicklableError
 
-class SecureError(Exception):
+
+class SecureError(PicklableError):
     """Base class of all client errors."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Support pickling, which by default would call `__init__` with only the message."""
-        return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class Refused(SecureError):

@@ -16,9 +16,9 @@ from secure_store.client.errors import (
     WrongService,
 )
 from secure_store.vendor.nodekit.client.messages import Response
+from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 
 _ERROR_CLASSES = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
-decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class _Fields(dict[str, Any]):

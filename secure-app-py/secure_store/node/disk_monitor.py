@@ -23,7 +23,7 @@ from secure_store.core.replication.effects import DiskCondition
 from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW, Mode, Role
 from secure_store.core.replication.pair import Phase
 from secure_store.node.engine import TICK_INTERVAL_S, Engine
-from secure_store.node.lifecycle.proof import find_peer, read_facts
+from secure_store.node.lifecycle.proof import LogFacts, find_peer
 from secure_store.node.outcome import Outcome
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit.audit_log import AuditLog
@@ -133,7 +133,7 @@ class DiskMonitor:
 
     def _follows_intact_primary(self) -> bool:
         session, peer = self._engine.state.session, find_peer(self._lifecycle.running_peers())
-        is_peer_damaged = peer is not None and read_facts(peer).has_damaged_rows
+        is_peer_damaged = peer is not None and peer.decode_detail(LogFacts).has_damaged_rows
         return session is not None and session.primary_durable_seq > 0 and not is_peer_damaged
 
     def _check_files(self, now_ms: int) -> None:

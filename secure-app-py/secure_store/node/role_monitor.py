@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain, islice
 
 from secure_store.api.credentials import approle_registry
+from secure_store.api.credentials.tokens import TOKEN_BATCH_SIZE
 from secure_store.api.jwt_login import registry as jwt_registry
 from secure_store.api.service import Availability, Service
 from secure_store.core.access.policy import BUILT_IN_ROLES
@@ -21,7 +22,6 @@ from secure_store.storage.static_access import AccessFiles
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.5
-TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
 MAX_LOGGED_ROLES = 50  # Any token can create children with arbitrary role names.
 OVERRIDE_WARNING = "A stored policy overrides the policies file. See this node's log."
 UNDEFINED_WARNING = "The tokens file names a role that does not exist. See this node's log."

@@ -11,6 +11,7 @@ import msgspec
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import MAX_ROLES
 from secure_store.vault.dialect import NameList, read_body
+from secure_store.vendor.nodekit.formats.json_codec import stringify_values
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -90,12 +91,12 @@ def parse_metadata(entries: dict[str, Any], field: str) -> dict[str, str]:
     """Return the metadata of a token or secret ID with string values, or raise ApiError 400."""
     if len(msgspec.json.encode(entries)) > MAX_TOKEN_METADATA_BYTES:
         raise ApiError(400, f"{field} must not exceed {MAX_TOKEN_METADATA_BYTES} bytes")
-    return _stringify(entries)
+    return stringify_values(entries)
 
 
 def parse_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
     """Return a secret's `custom_metadata` with string values, or raise ApiError 400."""
-    notes = _stringify(entries)
+    notes = stringify_values(entries)
     is_valid = len(notes) <= MAX_METADATA_ENTRIES and all(
         0 < len(name.encode()) <= MAX_METADATA_NAME_BYTES
         and 0 < len(note.encode()) <= MAX_METADATA_VALUE_BYTES
@@ -111,10 +112,3 @@ def parse_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
             f"values of 1 to {MAX_METADATA_VALUE_BYTES} bytes",
         )
     return notes
-
-
-def _stringify(entries: dict[str, Any]) -> dict[str, str]:
-    return {
-        name: value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        for name, value in entries.items()
-    }

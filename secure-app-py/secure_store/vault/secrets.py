@@ -54,6 +54,7 @@ from secure_store.vault.dialect import (
 )
 from secure_store.vault.fields import parse_custom_metadata
 from secure_store.vault.mounts import key_prefix
+from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.system.offload import run_offloaded
@@ -92,9 +93,6 @@ class _Query(msgspec.Struct, frozen=True):
     version: int = 0  # 0 selects the newest version.
     depth: int = 0  # 0 means no limit.
     list: str = ""
-
-
-_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def _authorized_key(request: RequestContext, verb: Verb) -> str:
@@ -306,7 +304,7 @@ async def _restore_type(request: RequestContext, key: str, text: bytes) -> bytes
 
 
 def _count_fields(text: bytes) -> int:
-    return len(_decode_fields(text))
+    return len(decode_raw_fields(text))
 
 
 async def _parse_write(request: RequestContext) -> tuple[str, bytes, int | None]:
@@ -384,8 +382,8 @@ def _apply_patch(secret_and_patch: bytes) -> bytes:
 
 def _merge(target: bytes, patch: bytes) -> bytes:
     """Merge two JSON objects according to RFC 7396, preserving the exact text of numbers."""
-    merged = _decode_fields(target)
-    for name, new in _decode_fields(patch).items():
+    merged = decode_raw_fields(target)
+    for name, new in decode_raw_fields(patch).items():
         raw = bytes(new)
         if raw == b"null":
             merged.pop(name, None)

@@ -197,7 +197,7 @@ class DirectoryGuard(OpenDirectoryFacts):
                 peer
                 for peer in peers
                 if peer.member in self._lifecycle.record.sightings
-                or (name := Holders.from_report(peer).name) in members
+                or (name := peer.decode_detail(Holders).name) in members
                 or not is_initial_member(name)
             ]
         return must_all_wait(self._holders(), self._lifecycle.condition, members, peers)
@@ -212,7 +212,7 @@ class DirectoryGuard(OpenDirectoryFacts):
         if not (mismatches := self._peers.describe_rejections(Rejection.OTHER_STORE)):
             return None
         peers = self._lifecycle.running_peers()
-        empty = {Holders.from_report(p).name for p in peers if p.condition is Condition.EMPTY}
+        empty = {p.decode_detail(Holders).name for p in peers if p.condition is Condition.EMPTY}
         # Only nodes with the same kind of store are connected.
         is_confirmed = not empty.issuperset(self._peers.connected)
         return None if is_confirmed else min(mismatches)
@@ -242,7 +242,10 @@ class DirectoryGuard(OpenDirectoryFacts):
         # A new cluster would inherit the list, and wait for a member that has lost its name.
         return self._holders().lists_joined_member or any(
             peer.condition is Condition.INCOMPLETE
-            or (peer.condition is Condition.EMPTY and Holders.from_report(peer).lists_joined_member)
+            or (
+                peer.condition is Condition.EMPTY
+                and peer.decode_detail(Holders).lists_joined_member
+            )
             for peer in self._lifecycle.running_peers()
         )
 
@@ -405,7 +408,7 @@ class DirectoryGuard(OpenDirectoryFacts):
             self._lifecycle.announce()
         impaired, held = dict[str, str](), dict[str, str]()
         for peer in self._lifecycle.running_peers():
-            holders = Holders.from_report(peer)
+            holders = peer.decode_detail(Holders)
             cause = f"the data directory of {peer.member} is {peer.condition}"
             if not peer.condition.is_current and peer.member in self._lifecycle.record.sightings:
                 impaired[holders.name] = cause

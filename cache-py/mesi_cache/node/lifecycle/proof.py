@@ -80,18 +80,10 @@ class Holders(msgspec.Struct, frozen=True):
     lists_joined_member: bool = False
     is_catching_up: bool = False
 
-    @classmethod
-    def from_report(cls, report: Report) -> Holders:
-        """Decode a peer's detail. An invalid one proves nothing."""
-        try:
-            return msgspec.msgpack.decode(report.detail, type=cls)
-        except msgspec.DecodeError:
-            return cls()
-
 
 def has_proof(own: Holders, peers: Sequence[Report]) -> bool:
     """Return whether this member or one of `peers` knows that other members have all keys."""
-    witnesses = [Holders.from_report(peer) for peer in peers if peer.condition.is_current]
+    witnesses = [peer.decode_detail(Holders) for peer in peers if peer.condition.is_current]
     home_sets = [{*each.homes} for each in (own, *witnesses) if each.homes]
     # A lost disk can change this member's name, but no running peer has its former one.
     current_peers = {witness.name for witness in witnesses} - {own.name}
@@ -106,7 +98,7 @@ def must_all_wait(
     Some keys are then unavailable until an operator acts. Members that still have other keys wait
     too, so that a cache whose directories were emptied in turn is never half up.
     """
-    nodes = [(own, condition), *((Holders.from_report(peer), peer.condition) for peer in peers)]
+    nodes = [(own, condition), *((peer.decode_detail(Holders), peer.condition) for peer in peers)]
     lacking_count = sum(node.is_catching_up or each in _EMPTIED for node, each in nodes)
     # A node that had joined returns with a new name, and waits until its old one is removed.
     is_emptied_waiting = any(
@@ -127,7 +119,9 @@ def may_continue_empty(
     """
     if config.store == "memory" or config.has_origin:
         return True
-    witnesses = [Holders.from_report(peer) for peer in peers if peer.condition is Condition.INTACT]
+    witnesses = [
+        peer.decode_detail(Holders) for peer in peers if peer.condition is Condition.INTACT
+    ]
     if witnesses:
         return is_embedded and not any(each.has_backups for each in (own, *witnesses))
     return is_embedded and (config.copies == 1 or len(config.members) < MIN_MEMBERS)

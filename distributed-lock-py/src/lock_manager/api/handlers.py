@@ -77,7 +77,6 @@ if TYPE_CHECKING:
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
 _release_decoder = msgspec.json.Decoder(ReleaseBody)
 _keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
-_encode = msgspec.json.Encoder().encode
 
 T = TypeVar("T")
 
@@ -127,7 +126,7 @@ class CommandResponder:
             # A callback that refers to this object would keep the request in a reference cycle.
             request.on_disconnect = partial(self._service.abandon, pending)
         try:
-            body = _encode(response_body(reply))
+            body = msgspec.json.encode(response_body(reply))
         except ApiError as error:
             request.reject(error)
             return
@@ -225,7 +224,7 @@ class Handlers:
     ) -> None:
         """Respond with the result of `build_body` once the requested consistency is reached."""
         if consistency == "stale":
-            request.respond(_encode(build_body()))
+            request.respond(msgspec.json.encode(build_body()))
             return
         try:
             confirmation = self._service.confirm_read()
@@ -238,7 +237,7 @@ class Handlers:
                 return
             error = future.exception()
             if error is None:
-                request.respond(_encode(build_body()))
+                request.respond(msgspec.json.encode(build_body()))
             else:
                 self._router.respond_with_error(request, error)
 
@@ -306,7 +305,7 @@ class Handlers:
             view = holders_view(machine, name, now_ms)
         finally:
             self._waiter_limit.waiting -= connections
-        request.respond(_encode(view))
+        request.respond(msgspec.json.encode(view))
 
     async def wait_graph(self, request: Request) -> None:
         """Handle `GET /wait-graph`."""
@@ -332,7 +331,7 @@ class Handlers:
         """Handle `POST /admin/transfer`."""
         body = _parse_body(request, TransferBody)
         leader_id = await self._service.admin.transfer(body.target)
-        request.respond(_encode(TransferResult("transferred", leader_id)))
+        request.respond(msgspec.json.encode(TransferResult("transferred", leader_id)))
 
     async def members(self, request: Request) -> None:
         """Handle `POST /admin/members`."""
@@ -347,13 +346,13 @@ class Handlers:
             http_addr = _parse_field("http_addr", parse_address, body.http_addr)
             position = await admin.add(name, str(raft_addr), str(http_addr))
             result = MembersResult("added", body.id, position)
-        request.respond(_encode(result))
+        request.respond(msgspec.json.encode(result))
 
     async def recover(self, request: Request) -> None:
         """Handle `POST /admin/recover`."""
         body = _parse_body(request, RecoverBody)
         remaining, min_token = await self._service.admin.recover(body.lost, body.min_fencing_token)
-        request.respond(_encode(RecoverResult("recovered", remaining, min_token)))
+        request.respond(msgspec.json.encode(RecoverResult("recovered", remaining, min_token)))
 
     async def raise_tokens(self, request: Request) -> None:
         """Handle `POST /admin/raise_tokens`."""
@@ -364,7 +363,7 @@ class Handlers:
         applied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._service.submit(RaiseTokens(token_floor), applied)
         await applied
-        request.respond(_encode(RaiseTokensResult("raised", token_floor + 1)))
+        request.respond(msgspec.json.encode(RaiseTokensResult("raised", token_floor + 1)))
 
     async def backup(self, request: Request) -> None:
         """Handle `GET /admin/backup`."""

@@ -40,7 +40,6 @@ _ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
 }
 
 
-
 class Reply(msgspec.Struct, frozen=True):
     """A lock node's final decision, either a success or a rejection."""
 

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Never
 
+from lock_manager.vendor.nodekit.client.errors import PicklableError
 
-class LockError(Exception):
+
+class LockError(PicklableError):
     """Base class of all errors raised by the lock client."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Support pickling, for example by process pools.
-
-        By default, unpickling would call `__init__` with only the message.
-        """
-        return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class LockHeld(LockError):

@@ -177,8 +177,8 @@ class LockProtocol:
             if status == "held" and wait_ms != 0 and acquisition.find_holding is not None:
                 acquisition.prepare_wait()
             elif status == "deadlock" and not acquisition.holds_other_locks:
-                # A leader of release 0.5.0 ignores `holding` if it does not know the release of
-                # some member, and then treats all callers with one client ID as one. This caller
+                # The leader ignores `holding` if the client ID holds a requested lock, as after a
+                # restart with the same ID, and then treats all its callers as one. This caller
                 # holds no locks, so the cycle is not a deadlock. Retry once under a separate ID.
                 acquisition.client_id = derive_client_id(acquisition.client_id)
                 acquisition.holds_other_locks = True

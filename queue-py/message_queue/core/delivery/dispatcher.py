@@ -14,9 +14,11 @@ from operator import attrgetter
 from message_queue.core.delivery.in_flight import Grant, Leased
 from message_queue.core.delivery.message import (
     BEHIND,
+    DELAYED,
     EXHAUSTED,
     EXPIRED,
     GONE,
+    LEASED,
     MIN_PREFETCH_LEASE_MS,
     READY,
     MessageEntry,
@@ -113,7 +115,7 @@ class Dispatcher:
         entry.epoch = self._table.epoch
         entry.attempt += 1
         entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms
-        self._table.lease_until(queue, entry, due_ms)
+        self._table.transition_until(queue, entry, LEASED, due_ms)
 
     def _take(
         self,
@@ -281,7 +283,7 @@ class Dispatcher:
         if head is None or head.state is not BEHIND or group.is_locked(head):
             return
         if head.ready_at_ms > now_ms:
-            self._table.delay_until(queue, head, head.ready_at_ms)
+            self._table.transition_until(queue, head, DELAYED, head.ready_at_ms)
         else:
             self.make_ready(queue, head, now_ms)
 

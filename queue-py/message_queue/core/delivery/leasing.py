@@ -13,6 +13,7 @@ from message_queue.core.delivery.dispatcher import Dispatcher
 from message_queue.core.delivery.in_flight import InFlightBatch, Lease, receipts_of
 from message_queue.core.delivery.message import (
     BEHIND,
+    DELAYED,
     DONE,
     EXHAUSTED,
     LEASED,
@@ -153,7 +154,7 @@ class Leases:
 
     def _resume_lease(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
         """Restore a lease. If the message is behind its group's head, this locks the group."""
-        self._table.lease_until(queue, entry, due_ms)
+        self._table.transition_until(queue, entry, LEASED, due_ms)
         group = None if entry.group is None else queue.groups[entry.group]
         if group is not None and group.head is not None and group.head is not entry:
             group.leased.append(entry)
@@ -235,7 +236,7 @@ class Leases:
 
     def _delay_retry(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
         """Delay a nacked entry, and share the delay with the followers like a lease."""
-        self._table.delay_until(queue, entry, due_ms)
+        self._table.transition_until(queue, entry, DELAYED, due_ms)
         self._table.delivered[entry.lsn] = entry
         self._table.deliveries_changed += 1
 
@@ -279,7 +280,9 @@ class Leases:
         if begun:
             entry.prefetched = False
         entry.spent = False
-        self._table.lease_until(self._table.by_name[entry.queue], entry, now_ms + visibility_ms)
+        self._table.transition_until(
+            self._table.by_name[entry.queue], entry, LEASED, now_ms + visibility_ms
+        )
         self._table.trim_timers()
         return DONE
 

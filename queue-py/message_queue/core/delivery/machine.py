@@ -524,11 +524,6 @@ class PartitionMachine:
 
     # Replication
 
-    @property
-    def in_flight(self) -> int:
-        """The number of proposals that have not committed yet."""
-        return len(self._proposed)
-
     def take_batch(self, max_bytes: int) -> tuple[tuple[Draft, ...], list[Proposal]]:
         """Remove the next batch of pending proposals and return its drafts and the proposals.
 

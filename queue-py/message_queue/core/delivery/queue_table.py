@@ -243,15 +243,11 @@ class QueueTable:
             self.deliveries_changed += 1
         entry.state = state
 
-    def delay_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
-        """Make an entry DELAYED, and set the timer that ends the delay."""
-        self.transition(queue, entry, DELAYED)
-        entry.due_ms = due_ms
-        self.timers.add(due_ms, entry.lsn)
-
-    def lease_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
-        """Make an entry LEASED, and set the timer that ends the lease."""
-        self.transition(queue, entry, LEASED)
+    def transition_until(
+        self, queue: QueueState, entry: MessageEntry, state: State, due_ms: int
+    ) -> None:
+        """Make an entry DELAYED or LEASED, and set the timer that ends the delay or the lease."""
+        self.transition(queue, entry, state)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.lsn)
 

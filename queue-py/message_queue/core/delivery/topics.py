@@ -364,7 +364,9 @@ class PartitionTopics:
                     publication.envelope,
                     publication.provisional_id,
                 )
-                entry = NewMessage(msgspec.msgpack.encode(logged), dedupe_id=publication.message.dedupe_id)
+                entry = NewMessage(
+                    msgspec.msgpack.encode(logged), dedupe_id=publication.message.dedupe_id
+                )
                 entries.append(LogEntry(entry, len(queues), publication.provisional_id, position))
         return entries
 

@@ -213,7 +213,9 @@ class DeadLetterMover:
         key = DEAD_LETTER_NOTE + queue
         retry_s, status = _RETRY_RANGE_S[0], 503
         letters = tuple((lsn_to_wire(entry.lsn), entry.attempt) for entry in batch)
-        note = msgspec.msgpack.encode(DeadLetterMove(letters, tuple(entry.nack_reason for entry in batch)))
+        note = msgspec.msgpack.encode(
+            DeadLetterMove(letters, tuple(entry.nack_reason for entry in batch))
+        )
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
         while not leader.ended and (remaining := [entry for entry in batch if _is_moving(entry)]):

@@ -69,16 +69,14 @@ class Inspector:
                 self._spawn(self._classify())
             self._unclassified[name] = queue
         awaits_redrive = queue.has_dead_letters and not diagnosis.consumers
-        stats = self.counts(name)
-        stats.update(
-            consumers=diagnosis.consumers,
-            due_age_ms=diagnosis.due_age_ms,
-            stalled_ms=0 if awaits_redrive else diagnosis.stalled_ms,
-            cause=None if awaits_redrive else diagnosis.cause(),
-        )
-        if for_metrics:
-            stats.update(overdue_job_ms=diagnosis.overdue_job_ms, expired=queue.activity.expired)
-        return stats
+        metrics = {"overdue_job_ms": diagnosis.overdue_job_ms, "expired": queue.activity.expired}
+        return self.counts(name) | {
+            "consumers": diagnosis.consumers,
+            "due_age_ms": diagnosis.due_age_ms,
+            "stalled_ms": 0 if awaits_redrive else diagnosis.stalled_ms,
+            "cause": None if awaits_redrive else diagnosis.cause(),
+            **(metrics if for_metrics else {}),
+        }
 
     def _get_queue(self, name: str) -> QueueState:
         """Return a queue, or an empty one if it was deleted during a listing."""

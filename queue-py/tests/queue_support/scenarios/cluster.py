@@ -23,7 +23,6 @@ from message_queue.core.messages import (
     PeerMessage,
     Put,
     WithdrawRecord,
-    frame_decoder,
     leader_of,
 )
 from message_queue.core.placement.membership import initial_ring
@@ -119,7 +118,7 @@ class Cluster:
             if (i, to) not in self.cuts and self.nodes[to].core is not None:
                 frame = Frame(i, node.incarnation, tuple(messages))
                 encoded = msgspec.msgpack.encode(frame)
-                self.links[i, to].append(frame_decoder.decode(encoded))
+                self.links[i, to].append(msgspec.msgpack.decode(encoded, type=Frame))
         for commit in effects.committed:
             if commit.partition == PARTITION:
                 self._on_committed(i, commit.epoch, commit.upto)

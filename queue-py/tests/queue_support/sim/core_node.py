@@ -16,7 +16,6 @@ from message_queue.core.messages import (
     LogRecord,
     Put,
     WithdrawRecord,
-    frame_decoder,
     leader_of,
 )
 from message_queue.core.replication import (
@@ -46,7 +45,7 @@ encoder = msgspec.msgpack.Encoder()
 
 def through_codec(frame: Frame) -> Frame:
     """Pass a frame through the real codec."""
-    return frame_decoder.decode(encoder.encode(frame))
+    return msgspec.msgpack.decode(encoder.encode(frame), type=Frame)
 
 
 class SimNode:

@@ -94,7 +94,7 @@ class DeliveryNode(SimNode):
 
     def on_lost(self, lost: LeadershipLost) -> None:
         machine = self.machines.pop(lost.partition)
-        if machine.in_flight:
+        if machine._proposed:
             self.host.cover("clean_in_doubt" if lost.clean else "in_doubt")
         machine.on_leadership_lost(lost.clean)
         self.send_responses(machine)
@@ -139,7 +139,7 @@ class DeliveryNode(SimNode):
                 reply.resolve(self.render(partition, grant.entries))
         assert not machine.dead_letters, "the queues have no delivery limit"
         check(machine.queues)
-        if machine.batched and not machine.in_flight:
+        if machine.batched and not machine._proposed:
             self.propose_next_batch(partition)
 
     def propose_next_batch(self, partition: int) -> None:

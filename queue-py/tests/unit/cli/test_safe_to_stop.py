@@ -40,9 +40,3 @@ def test_lagging_node_counts_toward_no_quorum(
 ) -> None:
     result = check_node(monkeypatch, node, lagging=lagging, directory={"state": "serving"})
     assert result.exit_code == exit_code
-
-
-def test_outdated_nodes_are_an_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
-    result = check_node(monkeypatch, "node0")
-    assert result.exit_code == 1
-    assert "0.4.0 or earlier" in result.output

@@ -178,7 +178,7 @@ async def test_ack_of_message_being_purged_waits_for_purge(node: SoloNode) -> No
     leader.machine.purge(99, Purge("q", delete=False), node.now_ms)
     assert leader.machine.settle(98, Settle(parsed_id.partition, (parsed_id.lsn,), (None,))) is None
     node.flush(leader)
-    await until(lambda: not leader.machine.in_flight)
+    await until(lambda: not leader.machine._proposed)
     assert queue_length(node, "q") == 0
 
 

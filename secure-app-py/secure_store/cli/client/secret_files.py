@@ -15,8 +15,8 @@ import msgspec
 from dotenv.parser import Binding, parse_stream
 
 from secure_store.cli.client.foreign_formats import describe_foreign_format
-from secure_store.client.response import decode_raw_fields
 from secure_store.vendor.nodekit.formats import encoding
+from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 
 _PLAIN_NAME = re.compile(r"[\w./:@+-]+")
 # What python-dotenv expands, even in single quotes. The name may be empty.

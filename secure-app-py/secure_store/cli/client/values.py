@@ -9,9 +9,9 @@ import msgspec
 
 from secure_store.cli.common import expand_path
 from secure_store.client import SecureError
-from secure_store.client.response import decode_raw_fields
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
+from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 from secure_store.vendor.nodekit.system.files import write_durably, write_private
 
 _BINARY_HINT = "add --binary to store it unchanged, as base64"

@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath
 import click
 import msgspec
 
+from secure_store.cli.cluster.quorums import WITNESS
 from secure_store.cli.common import echo, expand_path
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import CERT_VARIABLE, URL_VARIABLE
@@ -39,7 +40,6 @@ from secure_store.vendor.nodekit.system import files, process
 from secure_store.witness.config import ENV_PREFIX as WITNESS_ENV_PREFIX
 
 COMMAND = "secure-store"
-WITNESS = "witness"
 NODE_NAMES = ("a", "b")
 _IDENTITY = {"cert": PurePosixPath("node.crt"), "key": PurePosixPath("node.key")}
 

@@ -31,7 +31,6 @@ from secure_store.node.lifecycle.proof import (
     find_gap,
     find_partner,
     find_peer,
-    read_facts,
 )
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.storage.integrity.inspection import StoredData, describe_log
@@ -177,7 +176,10 @@ class Directory(DirectoryFacts):
         if self.lifecycle.condition is Condition.EMPTY:
             if peer is None:
                 self._order_problem = Obstacle.UNCONFIRMED_ORDER if self.config.replica else None
-            elif not peer.cluster_id and read_facts(peer).initial_role is self.config.initial_role:
+            elif (
+                not peer.cluster_id
+                and peer.decode_detail(LogFacts).initial_role is self.config.initial_role
+            ):
                 self._order_problem = Obstacle.DIFFERENT_ORDER
         self.lifecycle.refresh()
         return self._order_problem is None
@@ -208,7 +210,7 @@ class Directory(DirectoryFacts):
         text: str = reason.value.format(
             name=peer.member if peer else state.peer_id or "the other node",
             peer=peer,
-            facts=peer and read_facts(peer),
+            facts=peer and peer.decode_detail(LogFacts),
             epoch=state.epoch,
             seq=required_seq,
             url=config.replica,
@@ -223,7 +225,7 @@ class Directory(DirectoryFacts):
         if (
             peer
             and peer.condition is Condition.INTACT
-            and read_facts(peer).role is not Role.PRIMARY
+            and peer.decode_detail(LogFacts).role is not Role.PRIMARY
         ):
             can_salvage &= condition is not Condition.INCOMPLETE
             remedy = (
@@ -336,7 +338,11 @@ class OpenDirectory(OpenDirectoryFacts):
         session, peer = self._state.session, self._directory.peer
         if session and session.phase in (Phase.FOLLOWING, Phase.INSTALLING, Phase.TAIL):
             return Reason.COPYING
-        if session is None and peer and (facts := read_facts(peer)).role is Role.PRIMARY:
+        if (
+            session is None
+            and peer
+            and (facts := peer.decode_detail(LogFacts)).role is Role.PRIMARY
+        ):
             is_single = not find_partner(peer) and facts.initial_role is not Role.PRIMARY
             if is_single or peer.processes.keys() - {self._state.node_id, WITNESS_MEMBER}:
                 return Obstacle.NOT_THE_REPLICA

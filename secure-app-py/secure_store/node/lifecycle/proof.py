@@ -51,14 +51,6 @@ class Gap(Enum):
     PEER_IS_REPLICA = "{name} is a replica, and may lack writes that this node acknowledged alone"
 
 
-def read_facts(report: Report) -> LogFacts:
-    """Return the facts in a report. Those of an invalid one prove nothing."""
-    try:
-        return msgspec.msgpack.decode(report.detail, type=LogFacts)
-    except msgspec.DecodeError:
-        return LogFacts()
-
-
 def find_peer(reports: Sequence[Report]) -> Report | None:
     """Return the report of the other node, as opposed to the witness's."""
     return next((report for report in reports if report.member != WITNESS_MEMBER), None)
@@ -90,7 +82,7 @@ def find_gap(
         required_seq: The last record that is known to have been decided in this node's epoch.
         is_replicated: `CommitMarker.is_replicated` of a damaged database.
     """
-    facts = read_facts(peer)
+    facts = peer.decode_detail(LogFacts)
     if peer.condition is not Condition.INTACT:
         return Gap.PEER_NOT_INTACT
     if facts.has_damaged_rows and condition is Condition.DAMAGED:

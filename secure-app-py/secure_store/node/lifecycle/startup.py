@@ -13,7 +13,7 @@ from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.config import Config, ConfigError
 from secure_store.core.replication.messages import Role
 from secure_store.node.lifecycle.directory import Directory
-from secure_store.node.lifecycle.proof import read_facts
+from secure_store.node.lifecycle.proof import LogFacts
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.audit.audit_files import segments
 from secure_store.storage.data_dir import stored_identity
@@ -190,7 +190,7 @@ class Startup:
             state = replace(
                 marker.state,
                 cluster_id=peer.cluster_id,
-                epoch=read_facts(peer).epoch,
+                epoch=peer.decode_detail(LogFacts).epoch,
                 peer_id=peer.member,
             )
             marker = replace(marker, state=state)

@@ -123,7 +123,9 @@ class SnapshotWriter:
         waiting_keys = [
             ticket.request_key for ticket in machine.tickets.values() if ticket.request_key
         ]
-        self._request_chunks = [msgspec.msgpack.encode(machine.reply_cache.waiting_rows(waiting_keys))]
+        self._request_chunks = [
+            msgspec.msgpack.encode(machine.reply_cache.waiting_rows(waiting_keys))
+        ]
         self._header = _Snapshot(
             machine.required_rules,
             machine.applied_index,
