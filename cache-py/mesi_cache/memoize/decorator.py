@@ -24,6 +24,7 @@ from mesi_cache.memoize.cached_function import (
     mark_in_progress,
 )
 from mesi_cache.memoize.call_keys import NameRegistry, function_name
+from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.computations import Computations, WatchableCache
 from mesi_cache.memoize.methods import MemoizedMethod
 from mesi_cache.serializers import Serializer
@@ -97,6 +98,10 @@ class Shared:
         self._by_loop: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Computations] = (
             weakref.WeakKeyDictionary()
         )
+
+    def breaker(self, cache: Cache) -> CircuitBreaker:
+        """Return the circuit breaker of the running event loop."""
+        return self.computations(cache).breaker
 
     def computations(self, cache: Cache) -> Computations:
         """Return the computations of the running event loop."""

@@ -11,7 +11,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from message_queue.node.partition.inspection import Inspector
+from message_queue.node.service import NodeService
 from queue_support.sim.client_world import World, simulate
+from queue_support.sim.scripted import ScriptedCluster, run_script
 
 pytestmark = pytest.mark.sim
 TRACEPARENT = "00-" + "a1" * 16 + "-" + "b2" * 8 + "-01"
@@ -51,6 +53,28 @@ def test_deepest_queues_have_depth_and_age_metrics(
         {("jobs",): 3, (SPECIAL_NAME,): 3}, abs=0.9
     )
     assert samples["queue_queues_led"] == {(): 3}
+
+
+def test_listing_of_settings_diagnoses_no_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for name in "abcdef":
+            await cluster.produce(name, 1)
+        explained = await cluster.spawn(lambda node: NodeService(node).queues())
+        monkeypatch.delattr(Inspector, "stats")
+        plain = await cluster.spawn(lambda node: NodeService(node).queues(explain=False))
+        assert [row["queue"] for row in plain["queues"]] == list("abcdef")
+        for row, full_row in zip(plain["queues"], explained["queues"], strict=True):
+            assert row["settings"] == full_row["settings"]
+            assert full_row.keys() - row.keys() == {
+                "consumers",
+                "due_age_ms",
+                "stalled_ms",
+                "cause",
+            }
+
+    run_script(tmp_path, script)
 
 
 def test_queue_listing_is_paged_and_yields_to_event_loop(
