@@ -45,7 +45,6 @@ _CORE: Final = b"\x00"
 _MOVED: Final = b"\x01"
 RUN_PUTS_PER_ENTRY: Final = 32
 """Replaying this many puts of a run takes about as long as replaying one entry."""
-_encoder = msgspec.msgpack.Encoder()
 _first = attrgetter("first")
 
 
@@ -97,9 +96,14 @@ def stored_runs(record: LogRecord | Moved) -> Iterator[StoredRun]:
                 bodies = [copy.body for copy in puts]
                 lsn, sizes = pack_lsn(puts[0].epoch, puts[0].seq), array("I", map(len, bodies))
                 yield StoredRun(partition, lsn, puts[0].meta, sizes, b"".join(bodies))
-        case EpochRecord() | SealRecord() | WithdrawRecord() | ClockRecord() | CheckpointRecord():
-            return
-        case ReleaseRecord():
+        case (
+            EpochRecord()
+            | SealRecord()
+            | WithdrawRecord()
+            | ClockRecord()
+            | CheckpointRecord()
+            | ReleaseRecord()
+        ):
             return
         case _:
             assert_never(record)
@@ -123,7 +127,7 @@ def replay_cost(record: LogRecord | Moved) -> int:
 
 def encode(record: LogRecord | Moved) -> bytes:
     """Encode a record as a frame payload."""
-    return (_MOVED if type(record) is Moved else _CORE) + _encoder.encode(record)
+    return (_MOVED if type(record) is Moved else _CORE) + msgspec.msgpack.encode(record)
 
 
 def decode(payload: bytes | memoryview) -> LogRecord | Moved:
