@@ -117,6 +117,21 @@ def test_many_growing_queues_stay_below_the_ceiling(tmp_path: Path) -> None:
     run_script(tmp_path, script, nodes=1)
 
 
+def test_deleted_queues_cause_a_warning_but_no_rejection(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        memory = limit_memory(cluster)
+        memory.limit = 100 * SETTING_BYTES
+        for number in range(200):
+            await cluster.call(Purge(f"reply{number}", delete=True))
+        await cluster.sleep(1)
+        assert memory.used > CEILING_FACTOR * memory.limit
+        assert "restart the nodes" in warnings(cluster)
+        assert await fill(cluster, Produce("jobs", (NewMessage(b"0", group_id="g"),) * 10)) > 1
+        assert "the queue 'jobs'" in warnings(cluster)
+
+    run_script(tmp_path, script, nodes=1)
+
+
 def test_deleted_queues_count_on_every_replica_until_a_restart(tmp_path: Path) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         def usage() -> list[int]:

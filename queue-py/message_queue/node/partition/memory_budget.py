@@ -60,9 +60,12 @@ class MemoryBudget:
     queue, so a large topic rejects publishes.
 
     A fixed allowance for each queue would not bound the total.
+
+    Stored settings count toward `used` and cause a warning, but never a rejection. Only an election
+    frees those of deleted queues, so the node would reject all messages although it holds none.
     """
 
-    __slots__ = ("_cache_bytes", "keep_bodies", "limit", "used")
+    __slots__ = ("_cache_bytes", "_settings_bytes", "keep_bodies", "limit", "used")
 
     def __init__(self, cache_bytes: int) -> None:
         self._cache_bytes = cache_bytes
@@ -71,29 +74,38 @@ class MemoryBudget:
         """Whether new bodies may be kept in memory."""
         self.used = 0
         """Approximate memory usage in bytes."""
+        self._settings_bytes = 0  # The part of `used` that is not for messages.
 
     def update(self, message_bytes: int, index_bytes: int, settings: int = 0) -> None:
         """Record the memory used by messages, by the log's index and by a number of settings."""
         self.keep_bodies = message_bytes < self._cache_bytes
-        self.used = message_bytes + index_bytes + SETTING_BYTES * settings
+        self._settings_bytes = SETTING_BYTES * settings
+        self.used = message_bytes + index_bytes + self._settings_bytes
 
     def rejects(self, machine: PartitionMachine, queue: str) -> bool:
         """Return whether a queue, or a topic's log, must reject new messages. O(1)."""
-        return self.used > self.limit and machine.pinned_bytes(queue) >= MAX_SHARE * (
-            CEILING_FACTOR * self.limit - self.used
+        message_bytes = self.used - self._settings_bytes
+        return message_bytes > self.limit and machine.pinned_bytes(queue) >= MAX_SHARE * (
+            CEILING_FACTOR * self.limit - message_bytes
         )
 
     def warnings(self, machines: Iterable[PartitionMachine]) -> list[str]:
         """Return the warnings for `/readyz`, given the partitions that this node leads."""
         if self.used <= WARNING_FRACTION * self.limit:
             return []
+        if (message_bytes := self.used - self._settings_bytes) <= WARNING_FRACTION * self.limit:
+            return [
+                f"Messages and queue settings use {self.used / self.limit:.0%} of this node's "
+                "memory limit. To free the settings of deleted queues, restart the nodes one at a "
+                "time."
+            ]
         sizes = (
             (machine.pinned_bytes(name), name)
             for machine in machines
             for name in machine.queues.table.by_name
         )
         text = (
-            f"Messages use {self.used / self.limit:.0%} of this node's memory limit. "
+            f"Messages use {message_bytes / self.limit:.0%} of this node's memory limit. "
             "Above the limit, its largest queues reject new messages."
         )
         size, name = max(sizes, default=(0, ""))
