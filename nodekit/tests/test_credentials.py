@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sqlite3
 import threading
+from contextlib import closing
 from contextvars import ContextVar
 from itertools import count
 from unittest import mock
@@ -177,6 +179,41 @@ def test_unusable_file_keeps_the_previous_token(tmp_path, caplog, content):
     assert not content or content not in caplog.text
     path.write_text("second\r\n")
     assert refresh(token) == "second"
+
+
+def test_thread_bound_function_supplies_a_new_token_after_a_rejection(monkeypatch):
+    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
+    with (
+        closing(sqlite3.connect(":memory:")) as database,
+        scripted(REJECTION % 401, RESPONSE) as server,
+    ):
+
+        def read_token():
+            return database.execute("SELECT ?", ["new" if server.requests else "old"]).fetchone()[0]
+
+        assert send(server, read_token, Limits(30)).status == 200
+    assert [b"Bearer new\r\n" in request for request in server.requests] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("error", "wait_s", "is_rejected"),
+    [(RuntimeError, 60, False), (ConnectionRefusedError, 60, True), (RuntimeError, 0, True)],
+    ids=["valid token", "I/O error", "slow failure"],
+)
+def test_failing_function_stays_out_of_the_callers_thread(monkeypatch, error, wait_s, is_rejected):
+    def read_token():
+        threads.append(threading.current_thread())
+        if len(threads) > 1:
+            raise error
+        return "old"
+
+    monkeypatch.setattr(credentials, "TOKEN_CACHE_S", 0)
+    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", wait_s)
+    threads: list[threading.Thread] = []
+    token = BearerToken(read_token)
+    assert (refresh(token) if is_rejected else token.get()) == "old"
+    assert len(threads) > 1
+    assert threading.current_thread() not in threads[1:]
 
 
 def test_function_may_use_its_own_client(monkeypatch):
