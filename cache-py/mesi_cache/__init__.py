@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     )
     from mesi_cache.serializers import PickleSerializer, Serializer
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 _MODULE_BY_NAME = {
     "CacheClient": "client",

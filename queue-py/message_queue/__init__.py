@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from message_queue import _compat  # noqa: F401 - registers the earlier module names
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 __all__ = [
     "LeaseLost",
     "Message",
