@@ -65,7 +65,7 @@ async def test_refused_cluster_is_upgraded_through_later_releases(
         await state.write(cluster)
         await upgrade_one_node_too_early(service, "0.4.0", cluster)
         await state.write_more(cluster)  # The other nodes keep serving.
-        # A node cannot be downgraded, so only the other nodes go through the releases in between.
+        # The last node cannot go back to 0.5.0, so only the others run the releases in between.
         for version in ("0.5.0", "0.7.0", None):
             install(cluster, main_file_of(service, version))
             for index, node in enumerate(cluster.nodes[:-1]):

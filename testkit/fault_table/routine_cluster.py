@@ -60,6 +60,10 @@ class RoutineCluster:
         peers = ",".join(map(self._address, range(CLUSTER_SIZE)))
         return [f"--id=node{index}", f"--{'join' if index == SPARE else 'peers'}={peers}"]
 
+    def install(self, main_file: Path) -> None:
+        """Make each node run `main_file` from its next start on."""
+        self._program = [sys.executable, str(main_file)]
+
     def start(self, index: int) -> None:
         """Start a node without waiting for it."""
         log.warning("start node %d", index)
