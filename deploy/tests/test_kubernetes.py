@@ -390,6 +390,25 @@ def test_scaling_to_zero_stops_all_pods(shell, shop):
     wait_for_no_pods(shell)
 
 
+def test_running_pods_return_to_the_first_released_chart(shell, shop):
+    """Both charts use the current images. test_rolling_rollback.py changes the nodes' release."""
+    shell.run(
+        "kubectl create namespace rollback",
+        "kubectl config set-context --current --namespace rollback",
+        f"helm install ds {released_file('0.7.0', 'deploy/chart')} --wait --timeout 10m",
+    )
+    services = get_objects(shell, "services").keys()
+    shell.run(f"{UPGRADE} --wait --timeout 30m")
+    shell.run("kubectl exec ds-store-0 -- secure-store set site/password kept-secret")
+    pods = get_pod_ids(shell)
+    shell.run(*shell_lines("deploy/kubernetes.md", "Roll back"))
+    wait_for_pods(shell, replaced=pods.values())
+    assert get_objects(shell, "services").keys() == services
+    assert "kept-secret" in shell.run("kubectl exec ds-store-1 -- secure-store get site/password")
+    shell.run(*shell_lines("deploy/kubernetes.md", "Uninstall"))
+    wait_for_no_pods(shell)
+
+
 def test_correction_reaches_services_that_are_down(shell, shop):
     """Install the first released chart with a mistake, in a namespace for the remaining tests."""
     old_chart = released_file("0.7.0", "deploy/chart")

@@ -12,7 +12,7 @@ from scripts.tests.releases import MAIN_FILES, main_file_of, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.test_data_directories import run_tool, wait_safe_to_stop
 from testkit.fixtures.services import LAYOUTS
-from testkit.releases import RELEASES
+from testkit.releases import LAST_VERSION, RELEASES
 
 pytestmark = pytest.mark.full
 
@@ -63,6 +63,12 @@ def test_changelog_installs_release(version, tmp_path):
     output = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True)
     source = Path(output.splitlines()[-1])
     assert check_installation(install, source, tmp_path / "site") == f"message_queue-{version}"
+
+
+def test_rollback_installs_the_last_release():
+    """`test_changelog_installs_release` runs these commands."""
+    commands = shell_lines("docs/upgrading.md", "Roll back")
+    assert commands == shell_lines("CHANGELOG.md", LAST_VERSION)
 
 
 def test_changelog_installs_all_versions_alike():
