@@ -184,6 +184,7 @@ class StoreFiles:
             await self.audit(cluster, None, index, "archive", f"--to=archive{index}")
             return (cluster.views[index].data_dir / "audit/audit.log.archived").exists()
 
+        # Other entries must follow this one, because 0.7.0 cannot find the end of a log otherwise.
         operations = [{"op": "set", "key": key, "value": 1} for key in self.KEYS]
         await send(cluster, 0, "/txn", {"ops": operations})
         for index in range(2):

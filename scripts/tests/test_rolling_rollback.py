@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 from contextlib import aclosing, closing
 from functools import partial
 from importlib import import_module
@@ -161,7 +162,7 @@ async def test_rolling_rollback(
         await restart_in_turn(service, scene, kills_first=kills_first)
         number = release or import_module(LAYOUTS[service].package).__version__
         for node in nodes.cluster.nodes[:CLUSTER_SIZE]:
-            assert f" {number} " in await node.wait_log("listening on")
+            assert re.search(r" (\d+\.\d+\.\d+) ", node.output())[1] == number
         assert not [each.error for probe in scene.probes for each in probe.attempts if each.error]
         await data.verify(client, nodes.commands.run)
         await traffic.verify()
