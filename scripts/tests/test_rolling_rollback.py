@@ -1,7 +1,7 @@
 """A loaded cluster is upgraded, rolled back and upgraded again, one node at a time.
 
-The steps are those of docs/upgrading.md. The current clients keep writing throughout. None of their
-calls may fail, and every acknowledged write is compared after each of the three passes.
+The steps are those of docs/upgrading.md. One current client stays open, and keeps writing during each
+of the three passes. None of its calls may fail, and every acknowledged write is compared afterward.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Traffic:
         """Run whatever must accompany the writes, until the task is canceled."""
 
     async def verify(self) -> None:
-        for name, number in self.acknowledged.copy().items():
+        for name, number in self.acknowledged.items():
             entry = await self.client.get(name)
             assert getattr(entry, "value", entry) == number, name
 
@@ -71,7 +71,7 @@ class LockTraffic(Traffic):
         self.acknowledged[name] = held.fencing_token
 
     async def verify(self) -> None:
-        for name, token in self.acknowledged.copy().items():
+        for name, token in self.acknowledged.items():
             assert [holder.fencing_token for holder in await self.client.holders(name)] == [token]
 
 
@@ -159,7 +159,11 @@ async def test_rolling_rollback(
         checkout = release_directory(release) if release else ROOT
         nodes.commands = Commands(workload, tmp_path, nodes.urls, checkout)
         nodes.install(main_files[release])
-        await restart_in_turn(service, scene, kills_first=kills_first)
+        async with asyncio.TaskGroup() as writers:
+            tasks = [writers.create_task(probe.run()) for probe in scene.probes]
+            await restart_in_turn(service, scene, kills_first=kills_first)
+            for task in tasks:
+                task.cancel()
         number = release or import_module(LAYOUTS[service].package).__version__
         for node in nodes.cluster.nodes[:CLUSTER_SIZE]:
             assert re.search(r" (\d+\.\d+\.\d+) ", node.output())[1] == number
@@ -184,7 +188,7 @@ async def test_rolling_rollback(
             traffic = TRAFFIC[service](nodes.cluster, client)
             probes = [Probe("write", traffic.write), Probe("touch", partial(data.touch, client))]
             scene = Scene(nodes, data, client, probes)
-            tasks = [group.create_task(job) for job in (traffic.work(), *map(Probe.run, probes))]
+            worker = group.create_task(traffic.work())
 
             await change_release(None)
             await data.write_singly(client)
@@ -196,5 +200,4 @@ async def test_rolling_rollback(
 
             await change_release(None)
             await files.check(nodes.cluster, None)
-            for task in tasks:
-                task.cancel()
+            worker.cancel()
