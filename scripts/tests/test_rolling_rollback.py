@@ -1,7 +1,7 @@
 """A loaded cluster is upgraded, rolled back and upgraded again, one node at a time.
 
 The steps are those of docs/upgrading.md. One current client stays open, and keeps writing during each
-of the three passes. None of its calls may fail, and every acknowledged write is compared afterward.
+of the three passes. None of its calls may fail, and every acknowledged write must survive.
 """
 
 from __future__ import annotations
@@ -91,6 +91,8 @@ class QueueTraffic(Traffic):
 
     async def work(self) -> None:
         async def consume(queue: str) -> None:
+            # Without a setting, a queue that is empty no longer exists after a restart.
+            await send(self.cluster, 1, f"/queues/{queue}", {"visibility_ms": 10_000}, method="PUT")
             async with aclosing(self.client.consume(queue, prefetch=10, overlap_acks=True)) as jobs:
                 async for message in jobs:
                     async with message:
