@@ -112,7 +112,14 @@ class QueueFiles:
             sns.publish(TopicArn=topic, MessageStructure="json", Message='{"default": ""}')
 
     async def write(self, cluster: Cluster) -> None:
+        async def add_garbage() -> None:
+            await send(cluster, 0, "/produce", {"queue": "purged", "body": "x" * 100_000})
+
         async def has_compacted() -> bool:
+            # The amount of garbage that starts a compaction grows with the live data.
+            for _ in range(20):
+                await add_garbage()
+            await send(cluster, 0, "/queues/purged/messages", method="DELETE")
             counters = [status["storage"] for status in await read_statuses(cluster, "queue")]
             return all(each["compactions"] and each["snapshots"] for each in counters)
 
@@ -125,8 +132,7 @@ class QueueFiles:
         # Each segment gets a message that the compaction must move.
         for body in self.BODIES:
             await send(cluster, 0, "/produce", {"queue": "kept", "body": body, "dedupe_id": body})
-            await send(cluster, 0, "/produce", {"queue": "purged", "body": "x" * 100_000})
-        await send(cluster, 0, "/queues/purged/messages", method="DELETE")
+            await add_garbage()
         await until(has_compacted, "each node to compact its log", timeout_s=60, poll_s=0.2)
 
     async def peek(self, cluster: Cluster, queue: str) -> Any:

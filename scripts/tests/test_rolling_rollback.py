@@ -1,7 +1,7 @@
 """A loaded cluster is upgraded, rolled back and upgraded again, one node at a time.
 
-The steps are those of docs/upgrading.md. One current client stays open, and keeps writing during each
-of the three passes. None of its calls may fail, and every acknowledged write must survive.
+The steps are those of docs/upgrading.md. One current client stays open, and keeps writing during
+each of the three passes. None of its calls may fail, and every acknowledged write must survive.
 """
 
 from __future__ import annotations
