@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from message_queue import _compat  # noqa: F401 - registers the earlier module names
 from message_queue.vendor.nodekit.compat import import_from_client, list_names
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 __all__ = [
     "LeaseLost",
     "Message",
