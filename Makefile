@@ -164,7 +164,7 @@ windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k r
 	.ci/windows/install.sh
 	.ci/windows/run.py python scripts/environment.py .run/windows $(FULL_REQUIREMENTS)
 	TEST_TIMEOUT_SCALE=6 .ci/windows/run.py .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
-	  --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
+	  -p testkit.wine_wakeups --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
 
 start: ## Start all clusters, or one: [SERVICE=lock]
 	bash scripts/start.sh $(SERVICE)

@@ -11,6 +11,7 @@ nodes that a program starts keep those pipes open, so this script does not wait 
 
 Wine differs from Windows in ways that matter to tests. A node needs several seconds to start, files
 have no access lists, and a connection to a closed port is refused at once instead of after 2 s.
+Wine also loses some wakeups of an event loop (see testkit/wine_wakeups.py).
 """
 
 from __future__ import annotations
