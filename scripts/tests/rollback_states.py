@@ -175,7 +175,7 @@ class StoreFiles:
     """An audit entry of 100 kB, and archived audit logs with the number of their last segment.
 
     The store must have no other traffic. If a node starts a new segment while an `audit` command
-    reads the log, the command reports a gap.
+    of 0.7.0 reads the log, the command reports a gap.
     """
 
     KEYS = tuple(f"long/{number:x<200}" for number in range(500))

@@ -203,9 +203,19 @@ def segments(path: Path) -> list[Path]:
     return [*older, path] if path.exists() else older
 
 
+def _follow_segments(path: Path) -> Iterator[Path]:
+    """Yield the files of `segments`, and those that a running node completes in the meantime."""
+    last_number = -1
+    while numbers := [number for number in segment_numbers(path) if number > last_number]:
+        yield from (segment_path(path, number) for number in numbers)
+        last_number = numbers[-1]
+    if path.exists():
+        yield path
+
+
 def raw_lines(path: Path) -> Iterator[bytes]:
     """Yield every line of a sink with its newline. An incomplete last line has none."""
-    for segment in segments(path):
+    for segment in _follow_segments(path):
         with segment.open("rb") as f:
             # PowerShell's `>` writes UTF-16.
             if f.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):

@@ -164,6 +164,17 @@ async def test_segments_rotate_without_gap(keyring, tmp_path) -> None:
     assert verify_file(keyring, path) is VerifyCode.DELETE
 
 
+def test_reader_includes_segment_that_is_completed_meanwhile(tmp_path) -> None:
+    path = tmp_path / "audit.log"
+    audit_files.segment_path(path, 1).write_bytes(b"1\n")
+    path.write_bytes(b"2\n")
+    lines = raw_lines(path)
+    assert next(lines) == b"1\n"
+    path.rename(audit_files.segment_path(path, 2))
+    path.write_bytes(b"3\n")
+    assert list(lines) == [b"2\n", b"3\n"]
+
+
 async def test_anchors_reveal_truncation(keyring, tmp_path) -> None:
     path = tmp_path / "audit.log"
     log = open_log(keyring, path)
