@@ -33,10 +33,9 @@ class Reply(msgspec.Struct, gc=False):
     """A receipt for all the messages of a delivery."""
     visibility_ms: int | None = None
     """The queue's lease duration, present if the subscription did not specify one."""
-    node: str = ""
+    node: str | None = None
     owners: list[str | None] | None = None
-    max_frame_bytes: int = 0
-    """The node's limit on a frame. An item with `owners` always has this field and `node`."""
+    max_frame_bytes: int | None = None
     gathers_acks: bool = False
 
     @property

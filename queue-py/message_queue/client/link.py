@@ -70,10 +70,8 @@ DISCONNECT_TIMEOUT_S = 1.0
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _TIME_BYTES = 8
 _GREETING_BYTES = len(b"HTTP/1.1 101")
-_NO_SUBPROTOCOL = (
-    "a proxy has removed the Sec-WebSocket-Protocol header, or the node runs release 0.4.0 or "
-    "earlier: upgrade it, or use its release's client"
-)
+_OUTDATED_NODE = "the node runs release 0.4.0 or earlier: upgrade it, or use its release's client"
+_NO_SUBPROTOCOL = f"a proxy has removed the Sec-WebSocket-Protocol header, or {_OUTDATED_NODE}"
 
 # At the debug level, `websockets` would log the Authorization header and the message bodies.
 _protocol_log = logging.Logger(__name__, logging.CRITICAL)
@@ -394,6 +392,9 @@ class Link(Receiver):
         self._listener.on_items(self, other_items)
 
     def _on_owners(self, item: Reply, owners: list[str | None]) -> None:
+        if item.node is None or item.max_frame_bytes is None:
+            self._fail(ConnectionAbortedError(0, _OUTDATED_NODE))
+            return
         self.address, self.owners, self.max_frame_bytes = item.node, owners, item.max_frame_bytes
         self.gathers_acks = item.gathers_acks
         if self._opened.done():
