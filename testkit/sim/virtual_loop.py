@@ -201,8 +201,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Close all unfinished coroutines at the end of a run, and ignore their errors."""
         self.retain_tasks()
         closed_count = 0
-        # The nodes would log hundreds of tracebacks, which hide the cause of a failed run.
-        with mock.patch.object(logging.Logger, "handle"):
+        with (
+            # The nodes would log hundreds of tracebacks, which hide the cause of a failed run.
+            mock.patch.object(logging.Logger, "handle"),
+            mock.patch.object(asyncio, "gather", _refuse_to_gather),
+        ):
             while tasks := self._retained_tasks[closed_count:]:
                 closed_count += len(tasks)
                 for task in tasks:
@@ -288,6 +291,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             failure = self.failures.pop()
             raise failure.get("exception") or AssertionError(str(failure))
         self.after_iteration()
+
+
+def _refuse_to_gather(*awaitables: object, **_: object) -> None:
+    """Fail as `gather` does without a running loop, but close the coroutines that it would drop."""
+    for awaitable in awaitables:
+        if isinstance(awaitable, CoroutineType):
+            awaitable.close()
+    raise RuntimeError("no running event loop")
 
 
 def _set_result(future: asyncio.Future[T], result: T) -> None:

@@ -94,3 +94,20 @@ def test_run_closes_the_tasks_that_its_cleanup_creates() -> None:
     run_virtually(main, Random(1))
     # Otherwise, Python would warn that the coroutine was never awaited.
     assert inspect.getcoroutinestate(cleanup) == inspect.CORO_CLOSED
+
+
+def test_run_closes_the_coroutines_that_its_cleanup_gathers() -> None:
+    cleanup = record_ticks([])
+
+    async def main(loop: VirtualLoop) -> None:
+        async def work() -> None:
+            try:
+                await asyncio.sleep(100)
+            finally:
+                await asyncio.gather(cleanup)
+
+        loop.process("node").spawn(work())
+        await asyncio.sleep(1)
+
+    run_virtually(main, Random(1))
+    assert inspect.getcoroutinestate(cleanup) == inspect.CORO_CLOSED
