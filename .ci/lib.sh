@@ -26,7 +26,7 @@ NEWEST_PYTHON=3.15
 DEBIAN_PYTHON=/usr/bin/python3
 # Programs without which some tests are skipped, each with its Debian packages.
 OPTIONAL_TOOLS=(nft:nftables promtool:prometheus ip:iproute2 redis-server:redis-server nginx:nginx
-  haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime
+  haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime sslscan:sslscan
   "chromium-headless-shell:chromium-headless-shell fonts-dejavu-core")
 MICROMAMBA_REMEDY="install micromamba (https://mamba.readthedocs.io), so that CI can use conda-forge"
 UNAVAILABLE=3 # The exit code of an installer that lacks a prerequisite.
