@@ -88,7 +88,12 @@ WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
 ) | {"failover", "failover_unready", "outdated", "repairing", "repaired"}
 _PEER_EVENTS = frozenset({"apart", "linked", "went_alone", "failover"})
-_REPLACED_REASONS = (Conflict.REPLACED, "replaced")  # The other node has become the primary.
+# Reasons for a disconnection that occur briefly whenever the nodes exchange their roles.
+_HANDOVER_REASONS = (
+    Conflict.REPLACED,
+    "replaced",
+    "the other node has closed the link: busy changing roles",
+)
 _ACCESS_CHANGES = (RevokeToken, PutToken, PutPolicy)  # A renewal or an adoption is a `PutToken`.
 
 
@@ -320,8 +325,9 @@ class StoreNode:
     def report_event(self, event: str, details: str) -> None:
         """Report a replication event to the log, the event stream and the audit log."""
         # After any handover, the old primary may connect once more before it learns the new epoch.
-        # Its rejection is also the reason for the disconnection until the new primary connects.
-        is_routine = event in ("turned_away", "apart") and details in _REPLACED_REASONS
+        # Its rejection is also the reason for the disconnection until the new primary connects,
+        # which the old one refuses while it stores its new role.
+        is_routine = event in ("turned_away", "apart") and details in _HANDOVER_REASONS
         is_warning = event in WARNING_EVENTS and not (is_routine or self.health.is_expected(event))
         level = logging.WARNING if is_warning else logging.INFO
         text, peer = details, ""

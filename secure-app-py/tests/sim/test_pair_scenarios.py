@@ -335,3 +335,10 @@ async def test_write_whose_audit_entry_fails_counts_as_unknown(pair: SimulatedPa
 async def test_replacement_by_the_peer_is_no_warning(pair: SimulatedPair) -> None:
     pair.a.process.call(lambda: pair.a.node.report_event("apart", "replaced"))
     await pair.until(lambda: pair.a.has_logged("INFO apart: replaced"), 0.1)
+
+
+@simulated()
+async def test_peer_that_is_changing_roles_is_no_warning(pair: SimulatedPair) -> None:
+    reason = "the other node has closed the link: busy changing roles"
+    pair.a.process.call(lambda: pair.a.node.report_event("apart", reason))
+    await pair.until(lambda: pair.a.has_logged(f"INFO apart: {reason}"), 0.1)
