@@ -76,6 +76,9 @@ EXCLUSIONS = {
     "0.7.0/cluster/test_rate_limiting_proxy.py::test_cleanups_are_not_all_sent_at_the_same_time": (
         "Its server is no node, and responds to a release with a grant, which confirms nothing."
     ),
+    "0.7.0/sim/test_client_cases.py::test_delayed_acquire_has_no_effect_after_abort[True]": (
+        "The test imitates a leader of 0.5.0, but the clients need 0.7.0. See CHANGELOG.md, 0.8.0."
+    ),
 }
 
 
