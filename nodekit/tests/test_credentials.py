@@ -6,6 +6,7 @@ import asyncio
 import os
 import sqlite3
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from contextvars import ContextVar
 from itertools import count
@@ -193,6 +194,41 @@ def test_thread_bound_function_supplies_a_new_token_after_a_rejection(monkeypatc
 
         assert send(server, read_token, Limits(30)).status == 200
     assert [b"Bearer new\r\n" in request for request in server.requests] == [False, True]
+
+
+def test_thread_bound_function_serves_callers_that_are_rejected_together(monkeypatch):
+    """A caller resumes after its call in a thread has failed, and after another caller's calls."""
+
+    def read_token():
+        if threading.current_thread() is not threading.main_thread():
+            released.wait()
+            raise RuntimeError("wrong thread")
+        return tokens.pop(0)
+
+    async def reject_another_caller(duration_s):
+        monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
+        released.set()
+        assert not (await token.compare("old", lambda _: asyncio.sleep(0))).is_replaced
+
+    released, tokens = threading.Event(), ["old", "old", "new"]
+    token = BearerToken(read_token)
+    assert asyncio.run(token.compare("old", reject_another_caller)).is_replaced
+
+
+def test_failure_in_another_thread_does_not_discard_a_new_token(monkeypatch):
+    def read_token():
+        if threading.current_thread() is not threading.main_thread():
+            raise RuntimeError("wrong thread")
+        if (value := next(tokens)) == "new":  # A renewal is rejected during this call.
+            with ThreadPoolExecutor() as pool:
+                assert pool.submit(refresh, token).result() == "old"
+        return value
+
+    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
+    monkeypatch.setattr(credentials, "HUNG_CALL_S", 0)
+    tokens = iter(["old", "new"])
+    token = BearerToken(read_token)
+    assert refresh(token) == "new"
 
 
 @pytest.mark.parametrize(
