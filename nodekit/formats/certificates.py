@@ -71,10 +71,11 @@ def read_validities(pem: bytes) -> list[Validity]:
     from cryptography import x509
 
     blocks = [_strip_trust_settings(b64decode(block)) for block in _PEM_BLOCK.findall(pem)]
+    # The system's bundle has authorities with the serial number 0, which causes a warning. An
+    # embedded node shares its process, where `catch_warnings` would affect the other threads.
+    warnings.filterwarnings("ignore", module=re.escape(__name__))
     try:
-        # The system's bundle has authorities with the serial number 0, which causes a warning.
-        with warnings.catch_warnings(action="ignore"):
-            return [read_validity(x509.load_der_x509_certificate(der)) for der in blocks]
+        return [read_validity(x509.load_der_x509_certificate(der)) for der in blocks]
     except x509.InvalidVersion as error:
         raise ValueError(error) from None
 
@@ -85,9 +86,9 @@ def read_validity(certificate: x509.Certificate) -> Validity:
     OpenSSL accepts names that `cryptography` warns about or cannot decode, such as Latin-1 text.
     In the latter case both names are empty, so the certificate counts as self-signed.
     """
+    warnings.filterwarnings("ignore", module=re.escape(__name__))
     try:
-        with warnings.catch_warnings(action="ignore"):
-            names = certificate.subject.public_bytes(), certificate.issuer.public_bytes()
+        names = certificate.subject.public_bytes(), certificate.issuer.public_bytes()
     except (ValueError, TypeError):
         names = b"", b""
     return Validity(

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import ssl
 import time
+import warnings
 from base64 import encodebytes
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from nodekit.config.settings import TlsFiles
 from nodekit.config.tls import TlsContexts
@@ -77,6 +79,22 @@ def test_irregular_certificate_is_read_without_a_warning(pattern, replacement) -
     assert count
     first, second = read_validities(regular + ssl.DER_cert_to_PEM_cert(der).encode())
     assert (first.start_s, first.expiry_s) == (second.start_s, second.expiry_s)
+
+
+def test_reader_leaves_the_warning_filters_of_other_threads_alone(monkeypatch) -> None:
+    """An embedded cache node reads certificates in a thread of the application's process."""
+
+    def load_while_the_application_runs(der: bytes) -> x509.Certificate:
+        with pytest.raises(UserWarning):
+            warnings.warn("from the application", stacklevel=1)
+        warnings.filterwarnings("ignore", "added meanwhile")
+        return load(der)
+
+    load, pem = x509.load_der_x509_certificate, dated_certificate(99).pem
+    monkeypatch.setattr(x509, "load_der_x509_certificate", load_while_the_application_runs)
+    warnings.simplefilter("error")
+    assert read_validities(pem)
+    warnings.warn("added meanwhile", stacklevel=1)
 
 
 def test_warning_appears_without_a_reload(tmp_path: Path, monkeypatch) -> None:
