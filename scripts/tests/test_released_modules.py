@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from importlib import import_module, reload
 
 import pytest
@@ -73,3 +76,16 @@ def test_queue_client_keeps_its_earlier_members_after_a_reload():
     client = reload(import_module("message_queue.client"))
     assert hasattr(client.QueueClient, "held")
     assert hasattr(client.Message, "receipt")
+
+
+@pytest.mark.parametrize("name", ["lock_manager", "message_queue", "mesi_cache", "secure_store"])
+def test_package_works_after_its_removal_from_sys_modules(name):
+    """`mock.patch.dict(sys.modules)` removes the packages that were imported in its block."""
+    program = f"""
+import sys, unittest.mock
+with unittest.mock.patch.dict(sys.modules):
+    import {name} as package
+assert "WrongService" in dir(package) and package.WrongService and not hasattr(package, "other")
+"""
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-c", program], env=environment, check=True)
