@@ -331,14 +331,26 @@ async def test_write_whose_audit_entry_fails_counts_as_unknown(pair: SimulatedPa
     assert (await pair.get(pair.a, "/metrics")).json["writes_unknown"] == 1
 
 
+async def restart_replaced_primary(pair: SimulatedPair) -> None:
+    """Promote `b` while `a` is down, and start `a` with a disk that delays its change of role."""
+    pair.a.kill()
+    await pair.until(lambda: pair.b.has_logged("WARNING apart: "))
+    assert (await pair.promote(pair.b, force=True)).status == 200
+    await pair.until(lambda: pair.b.has_logged("WARNING apart: cannot reach"))
+    pair.a.sync_s = 0.6
+    pair.a.start()
+    await pair.until(lambda: pair.a.has_logged("demoted: "))
+
+
 @simulated()
 async def test_replacement_by_the_peer_is_no_warning(pair: SimulatedPair) -> None:
-    pair.a.process.call(lambda: pair.a.node.report_event("apart", "replaced"))
-    await pair.until(lambda: pair.a.has_logged("INFO apart: replaced"), 0.1)
+    await restart_replaced_primary(pair)
+    pair.b.pause()  # Its next connection would replace the reason.
+    await pair.until(lambda: pair.a.has_logged("INFO apart: replaced"))
 
 
 @simulated()
 async def test_peer_that_is_changing_roles_is_no_warning(pair: SimulatedPair) -> None:
-    reason = "the other node has closed the link: busy changing roles"
-    pair.a.process.call(lambda: pair.a.node.report_event("apart", reason))
-    await pair.until(lambda: pair.a.has_logged(f"INFO apart: {reason}"), 0.1)
+    await restart_replaced_primary(pair)
+    report = "INFO apart: the other node has closed the link: busy changing roles"
+    await pair.until(lambda: pair.b.has_logged(report))
