@@ -238,9 +238,11 @@ class ClientCalls:
             The result is None if the cluster keeps no backups.
         """
         replication = self.machine.replication
-        if not replication.view.number:
-            starting = Unavailable(True, "Looking for the other members")
-            return [starting for _ in keys] if replication.may_have_missed_views else None
+        if replication.may_have_missed_views:
+            return [Unavailable(True, "Looking for the other members") for _ in keys]
+        # A node that has left rejects the calls below, so that the client tries a member.
+        if not (replication.is_active or self._non_member_reason()):
+            return None
         responses = await self._submit_many(
             [
                 (key, *cancel_operation(write_id), None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from cache_support.disk_faults import KEYS, Dataset, readiness
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache import CacheClient
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.records.transfer import KeyTransfer
 
@@ -47,6 +49,38 @@ def test_leave_is_confirmed_although_deleting_the_backups_takes_long(
         await cluster.until(problem)
 
     simulate(tmp_path, script)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_writes_through_a_leaving_node_are_applied_once(tmp_path: Path, seed: int) -> None:
+    """The node abandons the writes that it has sent, so the client must find out their outcomes."""
+
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(5)
+        counts: Counter[str] = Counter()
+        is_done = False
+
+        async def increment(client: CacheClient, key: str) -> None:
+            while not is_done:
+                counts[key] += 1
+                assert await client.incr(key) == counts[key]
+
+        async def is_changing() -> object:
+            return (await cluster.get(hosts[0], "/members"))["change"]
+
+        client = cluster.client(hosts[::-1], route_to_home=False)
+        async with client, asyncio.TaskGroup() as tasks:
+            for number in range(8):
+                tasks.create_task(increment(client, f"counter-{number}"))
+            for host in (hosts[4], hosts[3]):
+                await asyncio.sleep(0.05)
+                body = {"addr": cluster.url(host)}
+                assert (await cluster.request(hosts[0], "/admin/leave", body))[0] == 202
+                await cluster.until(is_changing)
+            is_done = True
+        assert len((await cluster.get(hosts[0], "/members"))["members"]) == 3
+
+    simulate(tmp_path, script, seed)
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("", "memory"), ("memory", "")])

@@ -17,9 +17,9 @@ missing entry no longer proves that a write was not applied, so a `Cancel` fails
 exports that time as one more row, because a member that receives its rows lacks the same outcomes.
 
 Unlike an idempotency key, a label needs no further message, and an owner keeps its line. Only a
-cluster with backups accepts a `Cancel`. A marker lasts for an hour. A node that resumes from a
-pause of ten minutes briefly rejects labeled writes, because those in its sockets may be older than
-that.
+cluster with backups accepts a `Cancel`, even while a change of the members suspends them. A marker
+lasts for an hour. A node that resumes from a pause of ten minutes briefly rejects labeled writes,
+because those in its sockets may be older than that.
 """
 
 from collections import OrderedDict

@@ -192,7 +192,7 @@ class Replication:
 
     def greet(self, step: Step, name: str) -> None:
         """Send a heartbeat to a newly connected member, without waiting for the next interval."""
-        if self.is_running and self._is_active:
+        if self.is_running and self.is_active:
             step.send.append((name, self._heartbeat(step.now_ms)))
 
     def leave(self, step: Step) -> None:
@@ -302,7 +302,7 @@ class Replication:
 
         The client may have canceled such a write so long ago that its home no longer rejects it.
         """
-        return bool(self.view.number) and self.detector.is_after_long_pause(now_ms)
+        return self.is_active and self.detector.is_after_long_pause(now_ms)
 
     def shares_term_with(self, source: str, epoch: int) -> bool:
         """Return whether coherence messages from that epoch belong to the current term."""
@@ -378,7 +378,7 @@ class Replication:
             self.is_leaving or bool(self.withdrawal),
             is_incomplete or (loss is not None and loss.kind is not LossKind.POWER_FAILURE),
             self._directory.write_block_reason,
-            self._is_active,
+            self.is_active,
             loss.log_bytes if loss else 0,
             self.disk,
             Withdrawal.NONE if self.is_leaving else self.withdrawal,
@@ -490,7 +490,7 @@ class Replication:
             # The peer has ignored whatever this member sent before it reached this view.
             self.shipper.resend(step, source)
             self.copy.on_home_ready(step, source)
-        if is_new_process or has_advanced or (heartbeat.is_periodic and not self._is_active):
+        if is_new_process or has_advanced or (heartbeat.is_periodic and not self.is_active):
             step.send.append((source, self._heartbeat(step.now_ms)))
 
     def _on_copy_message(self, step: Step, source: str, message: CopyMessage) -> None:
@@ -578,8 +578,8 @@ class Replication:
     # --- Progress ---
 
     @property
-    def _is_active(self) -> bool:
-        """Whether this member sends heartbeats of its own accord."""
+    def is_active(self) -> bool:
+        """Whether this member has or awaits a view with backups, and so sends heartbeats."""
         return bool(self.view.number) or self._wants_backups or self.may_have_missed_views
 
     def advance(self, step: Step) -> None:
@@ -594,10 +594,10 @@ class Replication:
                 not self._settings.syncs_writes and self.detector.is_fully_connected(now_ms)
             )
             self._advance_stage(step)
-        if self._is_active:
+        if self.is_active:
             self._send_heartbeats(step)
         is_granting = self._grant_leases(step)
-        if not self._is_active:
+        if not self.is_active:
             self.next_tick_ms = NEVER
             return
         if self.may_have_missed_views:
