@@ -38,7 +38,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	bandit security pins wheels shell workflows docs test coverage callers sim fuzz mutations teeth exercise story bench bench-environment figures \
+	bandit security pins wheels shell workflows docs test coverage sim fuzz mutations teeth exercise story bench bench-environment figures \
 	windows start stop demo pictures playground lab check
 
 help: ## Show this list.
@@ -85,7 +85,7 @@ pins: ## Regenerate the pinned requirements: [ARGS="--upgrade"] [ARGS="--upgrade
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
 	.run/uv/bin/python .ci/pins.py .run/uv/bin/uv $(ARGS)
 
-wheels: ## Check that all requirements have wheels for each supported platform and Python version.
+wheels: ## Check that all requirements have wheels for each supported platform.
 	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
 	.run/uv/bin/python .ci/wheels.py .run/uv/bin/uv
 
@@ -110,10 +110,6 @@ coverage: full-environment ## Measure branch coverage, also in nodes and command
 	.venv/bin/python -m coverage combine --quiet
 	.venv/bin/python -m coverage report
 	.venv/bin/python -m coverage html
-
-callers: ## Run the lock client's caller tests of all releases, also under coverage: [PYTHONS="3.11 /path/to/python3.15"]
-	@set -euo pipefail; . scripts/lib.sh; prepare .run/uv .ci/requirements-uv.txt
-	.run/uv/bin/python -m scripts.tests.caller_matrix .run/uv/bin/uv $(or $(PYTHONS),3.11 3.12 3.13 3.14 3.15)
 
 sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [ARGS="--seeds 500"]
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)

@@ -12,8 +12,10 @@ from typing import cast
 import pytest
 from packaging.requirements import Requirement
 
-if sys.version_info < (3, 11):  # noqa: UP036 - this is the check that enforces the version
-    sys.exit("Python 3.11 or newer is needed, so get it from https://www.python.org/downloads/")
+try:
+    import nodekit  # noqa: F401 - checks the version of Python
+except ImportError as error:
+    sys.exit(str(error))
 
 import tomllib
 

@@ -9,7 +9,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 TARGET=$ROOT/.run/arm64
-PYTHON_NAME=python$OLDEST_PYTHON
+PYTHON_NAME=python$PYTHON_VERSION
 
 # apt_for ARCHITECTURE ARGUMENT...: run apt-get with its own state, in which nothing is installed.
 apt_for() {
@@ -51,5 +51,5 @@ arguments=()
 for file in "${SERVICE_REQUIREMENTS[@]}"; do arguments+=(-r "$file"); done
 rm -rf "$TARGET/env/lib"
 retry "$VENV/bin/python" -m pip install --quiet --target "$TARGET/env/lib/$PYTHON_NAME/site-packages" \
-  --python-version "$OLDEST_PYTHON" --only-binary=:all: \
+  --python-version "$PYTHON_VERSION" --only-binary=:all: \
   --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64 "${arguments[@]}"

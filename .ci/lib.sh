@@ -6,7 +6,7 @@
 # the end, they list the steps that they have skipped, each with its remedy.
 #
 # TEST_WORKERS    Number of test processes. See scripts/test.sh.
-# PYTHON          Interpreter for a new .venv. Default: the system's, or an optimized build.
+# PYTHON          Interpreter for a new .venv. Default: the system's, or conda-forge's.
 # PORT_BASE       First port of the clusters.
 # CI_AUDIT        Set to "required" to fail if the audit of the dependencies has to be skipped.
 
@@ -20,10 +20,7 @@ export CI=true CHAOS_SEED=${CHAOS_SEED:-1}
 export PIP_COMPILE=0
 unset PYTHONDONTWRITEBYTECODE
 FULL_REQUIREMENTS=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit/requirements-full.txt)
-OLDEST_PYTHON=3.11
-# shellcheck disable=SC2034  # Used by the scripts that source this file.
-NEWEST_PYTHON=3.15
-DEBIAN_PYTHON=/usr/bin/python3
+PYTHON_VERSION=$(<.python-version)
 # Programs without which some tests are skipped, each with its Debian packages.
 OPTIONAL_TOOLS=(nft:nftables promtool:prometheus ip:iproute2 redis-server:redis-server nginx:nginx
   haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime sslscan:sslscan
@@ -108,27 +105,12 @@ can_install_packages() {
   [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null
 }
 
-# Succeed if this is Debian or a derivative, and its own Python is a supported version.
-has_debian_python() {
-  [ -f /etc/debian_version ] &&
-    "$DEBIAN_PYTHON" -c "import sys; sys.exit(sys.version_info < (${OLDEST_PYTHON/./, }))" 2>/dev/null
-}
-
-# can_create_venv PYTHON: Debian's Python can do so only with the package python3-venv.
-can_create_venv() {
-  "$1" -c 'import ensurepip, venv' 2>/dev/null
-}
-
 install_tools() {
   local tool entry packages missing=()
   for tool in shellcheck curl openssl make npm; do
     command -v "$tool" >/dev/null || missing+=("$tool")
   done
-  UV_PYTHON_DOWNLOADS=never find_python >/dev/null 2>&1 || missing+=(python3 python3-venv)
   can_install_packages || [ ${#missing[@]} = 0 ] || die "install these tools first: ${missing[*]}"
-  if can_install_packages && has_debian_python && ! can_create_venv "$DEBIAN_PYTHON"; then
-    missing+=(python3-venv)
-  fi
   for entry in "${OPTIONAL_TOOLS[@]}"; do
     tool=${entry%%:*}
     read -ra packages <<<"${entry#*:}"
@@ -183,29 +165,19 @@ preinstall() {
     echo "uv could not fill $environment, so pip will"
 }
 
-# The tests are limited by CPU time. A Python that was built without optimizations, as pyenv does by
-# default, needs about a quarter more of it, so conda-forge's build runs the tests instead.
-create_test_environment() {
-  local python built_by_conda=$ROOT/.run/python$OLDEST_PYTHON/bin/python3
-  python=$(find_python)
-  if [ -z "${PYTHON:-}" ] && [ ! -d "$VENV" ] &&
-    [[ $("$python" -m sysconfig) != *--enable-optimizations* ]]; then
-    retry from_conda "python$OLDEST_PYTHON" "python=$OLDEST_PYTHON"
-    [ ! -x "$built_by_conda" ] || python=$built_by_conda
+# Select conda-forge's Python, unless the machine has an optimized build of the required version. The
+# tests are limited by CPU time, and a build without optimizations, such as pyenv's default, needs
+# about a quarter more of it. Without micromamba, the scripts find or download a Python as usual.
+select_python() {
+  local name=python$PYTHON_VERSION
+  if [ -z "${PYTHON:-}" ] && [[ $("$name" -m sysconfig 2>/dev/null) != *--enable-optimizations* ]]; then
+    retry from_conda "$name" "python=$PYTHON_VERSION"
+    [ ! -d ".run/$name" ] || PATH=$ROOT/.run/$name/bin:$PATH
   fi
-  preinstall "$VENV" "$python" "${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt
 }
 
-# python_of VERSION: print an interpreter of that version, or fail if this machine has none.
-python_of() {
-  local candidate
-  for candidate in "python$1" "$HOME/.pyenv/versions/$1."*/bin/python3 "$ROOT/.run/python$1/bin/python3"; do
-    if can_create_venv "$candidate"; then
-      printf '%s\n' "$candidate"
-      return 0
-    fi
-  done
-  return 1
+create_test_environment() {
+  preinstall "$VENV" "$(find_python)" "${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt
 }
 
 # pytest_in VENV ARGUMENT...: run tests in another environment than that of scripts/test.sh.
@@ -218,29 +190,9 @@ pytest_in() {
     --suite=full "$@"
 }
 
-# check_clients VERSION: run the client tests, because the clients run in the application's Python.
-check_clients() {
-  local python environment=.run/clients$1
-  local files=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit/requirements-callers.txt)
-  if [[ $("$VENV/bin/python" --version) == "Python $1."* ]]; then
-    echo "All tests have already run on Python $1."
-  elif python=$(python_of "$1"); then
-    preinstall "$environment" "$python" "${files[@]}"
-    "$python" scripts/environment.py "$environment" "${files[@]}"
-    pytest_in "$environment" @.ci/client-tests.txt
-  else
-    skip "check_clients $1" "install Python $1, or $MICROMAMBA_REMEDY"
-  fi
-}
-
 # Give the calling background function only the CPU time that the tests leave unused.
 lower_priority() {
   renice -n 19 -p "$(exec sh -c 'echo $PPID')" >/dev/null
-}
-
-# install_python VERSION
-install_python() {
-  python_of "$1" >/dev/null || timed retry from_conda "python$1" "python=$1"
 }
 
 # audit_dependencies COMMAND...: run the audit, and record a skip if it could not check every pin.
@@ -269,24 +221,10 @@ check_slow_files() {
   ./scripts/test.sh -m "not full" $(sed 's/#.*//' testkit/slow-tests.txt)
 }
 
-# Run the README's test command on Debian's own Python, as a newcomer does. Debian 12 has 3.11.2,
-# which lacks some features of the later 3.11 releases that run the other tests.
-check_readme_command() {
-  local environment=$ROOT/.run/debian files=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt)
-  if has_debian_python && can_create_venv "$DEBIAN_PYTHON"; then
-    preinstall "$environment" "$DEBIAN_PYTHON" "${files[@]}"
-    "$DEBIAN_PYTHON" scripts/environment.py "$environment" "${files[@]}"
-    TEST_VENV=$environment ./scripts/test.sh
-  else
-    skip "the tests on Debian's Python" "they need Debian's python3 ($OLDEST_PYTHON or newer) and python3-venv"
-    ./scripts/test.sh
-  fi
-}
-
 # Run the README's test command and the files that it leaves out. Then install the packages of the
 # `full` tests.
 run_quick_suite() {
-  step check_readme_command
+  step ./scripts/test.sh
   step check_slow_files
   kill -0 "$background_pid" 2>/dev/null || finish_background # Report a failed linter early.
   timed preinstall "$VENV" "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}"
@@ -329,6 +267,7 @@ set_up() {
   [ "$(git rev-parse --is-shallow-repository)" = false ] ||
     die "the upgrade tests need the whole git history: run git fetch --unshallow"
   timed install_tools
+  timed select_python
   timed prepare .run/uv .ci/requirements-uv.txt
   timed create_test_environment
   add_program helm kubernetes-helm=4.2.0

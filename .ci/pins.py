@@ -19,7 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "scripts"))
 
-from interpreter import MIN_PYTHON  # noqa: E402 - scripts/ is not a package
+from interpreter import PYTHON_VERSION  # noqa: E402 - scripts/ is not a package
 
 TOOL_DIRECTORIES = (".ci", "docs/site", "testkit", "testkit/bench")
 
@@ -27,10 +27,9 @@ TOOL_DIRECTORIES = (".ci", "docs/site", "testkit", "testkit/bench")
 # as missing. Instead, the first requirement has a version that is the explanation. PyPI cannot host
 # a local version, so nothing can satisfy it. A URL would not do, because uv opens it despite the
 # marker.
-_VERSION = ".".join(map(str, MIN_PYTHON))
 PYTHON_CHECK = (
-    f"# The next line installs nothing. It makes pip explain the need for Python {_VERSION}.\n"
-    f"aiosignal==0+python.{_VERSION}.or.newer.is.needed ; python_version < '{_VERSION}'\n"
+    f"# The next line installs nothing. It makes pip explain the need for Python {PYTHON_VERSION}.\n"
+    f"aiosignal==0+python.{PYTHON_VERSION}.or.newer.is.needed ; python_version < '{PYTHON_VERSION}'\n"
 )
 
 
@@ -49,7 +48,7 @@ def resolve(uv: str, output: Path, *arguments: str | Path) -> None:
     """Write pins for all platforms to `output`, and prefer the versions that it already has."""
     command = [uv, "pip", "compile", "--quiet", "--no-python-downloads", "--no-header"]
     command += ["--no-annotate", "--universal", "--fork-strategy=fewest"]
-    command += [f"--python={sys.executable}", f"--python-version=3.{MIN_PYTHON[1]}"]
+    command += [f"--python={sys.executable}", f"--python-version={PYTHON_VERSION}"]
     subprocess.run([*command, f"--output-file={output}", *arguments], check=True)  # noqa: S603 - no shell
 
 

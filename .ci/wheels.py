@@ -17,7 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "scripts"))
 
-from interpreter import MIN_PYTHON, NEWEST_TESTED_PYTHON  # noqa: E402 - scripts/ is not a package
+from interpreter import PYTHON_VERSION  # noqa: E402 - scripts/ is not a package
 
 # The platforms of the README and docs/running.md.
 SYSTEMS = ("manylinux_2_28", "apple-darwin", "pc-windows-msvc")
@@ -30,10 +30,10 @@ REQUIREMENTS = {
 }
 
 
-def resolve(uv: str, files: list[Path], platform: str, python: str) -> str:
+def resolve(uv: str, files: list[Path], platform: str) -> str:
     """Resolve requirements as wheels. Return the resolver's error, or "" on success."""
     command = [uv, "pip", "compile", "--quiet", "--no-python-downloads", "--only-binary=:all:"]
-    command += [f"--python={sys.executable}", f"--python-version={python}"]
+    command += [f"--python={sys.executable}", f"--python-version={PYTHON_VERSION}"]
     result = subprocess.run(  # noqa: S603 - fixed arguments
         [*command, f"--python-platform={platform}", *map(str, files)],
         env={**os.environ, "MACOSX_DEPLOYMENT_TARGET": OLDEST_MACOS},
@@ -46,12 +46,11 @@ def resolve(uv: str, files: list[Path], platform: str, python: str) -> str:
 
 def main(uv: str) -> int:
     """Print each combination that cannot be installed, and return the exit code."""
-    pythons = [f"3.{minor}" for minor in range(MIN_PYTHON[1], NEWEST_TESTED_PYTHON[1] + 1)]
-    combinations = list(product(REQUIREMENTS, PROCESSORS, SYSTEMS, pythons))
+    combinations = list(product(REQUIREMENTS, PROCESSORS, SYSTEMS))
     failure_count = 0
-    for name, processor, system, python in combinations:
-        if error := resolve(uv, REQUIREMENTS[name], f"{processor}-{system}", python):
-            print(f"The {name} fail on {processor}-{system} with Python {python}: {error}")
+    for name, processor, system in combinations:
+        if error := resolve(uv, REQUIREMENTS[name], f"{processor}-{system}"):
+            print(f"The {name} fail on {processor}-{system}: {error}")
             failure_count += 1
     print(f"{len(combinations) - failure_count} of {len(combinations)} combinations have wheels")
     return 1 if failure_count else 0

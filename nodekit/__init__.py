@@ -23,3 +23,18 @@ Modules:
     invariants: The error that stops a node when a safety rule is broken.
     sessions: The recognition of retries and late duplicates of numbered requests.
 """
+
+import sys
+
+MIN_PYTHON = (3, 15)
+PYTHON_VERSION = ".".join(map(str, MIN_PYTHON))
+
+# Every package imports this module first, so an old Python fails here and not with a SyntaxError.
+# A service's main.py appends an option to the message's last command.
+if sys.version_info < MIN_PYTHON:
+    raise ImportError(
+        f"Python {PYTHON_VERSION} or newer is needed, but this is Python {sys.version.split()[0]}. "
+        "Get it from https://www.python.org/downloads/, or install the latest uv and replace "
+        f"`python` with: uv run --no-project --python {PYTHON_VERSION}",
+        name=__name__.partition(".")[0],  # With this name, `python -m` prints no traceback.
+    )

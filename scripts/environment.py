@@ -18,7 +18,8 @@ from itertools import count
 from pathlib import Path
 
 from interpreter import (
-    NEWEST_TESTED_PYTHON,
+    MIN_PYTHON,
+    PYTHON_VERSION,
     InstallationError,
     Interpreter,
     format_remedy,
@@ -107,9 +108,9 @@ def main(argv: list[str]) -> None:
     """Prepare the environment that is given on the command line."""
     if len(argv) < 2:
         raise SystemExit(__doc__)
-    if sys.version_info[:2] > NEWEST_TESTED_PYTHON:
-        current, newest = sys.version.split()[0], ".".join(map(str, NEWEST_TESTED_PYTHON))
-        echo(f"note: Python {current} is newer than {newest}, the newest tested version")
+    if sys.version_info[:2] > MIN_PYTHON:
+        current = sys.version.split()[0]
+        echo(f"note: Python {current} is newer than {PYTHON_VERSION}, the tested version")
     try:
         prepare(Path(argv[0]), [Path(argument) for argument in argv[1:]])
     except InstallationError as error:

@@ -1,13 +1,14 @@
 """Find a Python that can run the project, or get one through uv.
 
-    python interpreter.py [--json]
+    python interpreter.py [--json | --check]
 
 This prints the interpreter's path. With `--json`, the path is an ASCII-only JSON string, because
 Python and Windows PowerShell assume different code pages for a pipe. Messages go to stderr.
+`--check` prints nothing, and exits with 1 if the running interpreter is too old.
 
-If no interpreter fits, this installs a pinned uv into `.run/` with the available pip, unless uv is
-installed already. If uv has no supported Python yet, it downloads one into its own directory, which
-`uv python dir` prints.
+If no interpreter fits, this installs a pinned uv into `.run/` with the available pip, unless a recent
+uv is installed already. If uv has no supported Python yet, it downloads one into its own directory,
+which `uv python dir` prints.
 
 If the variable PYTHON is set, no other interpreter is used. Nothing here needs root, or changes
 `PATH`, a shell profile or the Windows registry.
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -27,11 +29,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-MIN_PYTHON = (3, 11)
-NEWEST_TESTED_PYTHON = (3, 15)
-DOWNLOADED_PYTHON = (3, 13)  # The version that the container images use.
-UV_VERSION = "0.13.15"  # The same as in .ci/requirements-uv.txt.
+MIN_PYTHON = (3, 15)
+PYTHON_VERSION = ".".join(map(str, MIN_PYTHON))
+# Each version of uv has a fixed list of downloads. Earlier ones lack this Python's final release.
+MIN_UV = (0, 13)
+UV_VERSION = "0.14.1"  # The same as in .ci/requirements-uv.txt.
 UV_DIRECTORY = Path(__file__).resolve().parent.parent / ".run" / f"uv-{UV_VERSION}"
+# Unlike a plain version number, a range selects no prerelease for the download.
+_UV_REQUEST = f">={PYTHON_VERSION},<3.{MIN_PYTHON[1] + 1}"
 
 # A file such as json.py in the working directory must not make an interpreter look broken.
 _PROBE = """
@@ -48,7 +53,7 @@ class Interpreter(NamedTuple):
 
     Attributes:
         path: The path of the program.
-        minor: The minor version, such as 11 for Python 3.11.
+        minor: The minor version, such as 8 for Python 3.8.
         has_venv: Whether it can create a virtual environment with pip. Debian and Ubuntu move that
             ability into a separate package.
         has_pip: Whether pip is installed.
@@ -95,7 +100,7 @@ def probe(*command: str | Path) -> Interpreter | None:
 
 def _list_interpreters() -> Iterator[Interpreter]:
     """Yield this interpreter, and then the others on `PATH`."""
-    minors = range(NEWEST_TESTED_PYTHON[1], 7, -1)
+    minors = range(MIN_PYTHON[1], 7, -1)
     # In a virtual environment, the link leads to the base interpreter, which may have pip.
     names = [sys.executable, os.path.realpath(sys.executable), "python3"]
     names += [*(f"python3.{minor}" for minor in minors), "python"]
@@ -116,17 +121,24 @@ def _run(command: list[str | Path], **variables: str) -> None:
         ) from error
 
 
+def _is_recent_uv(path: str) -> bool:
+    output = subprocess.run([path, "--version"], capture_output=True, check=False).stdout
+    return tuple(map(int, re.findall(rb"\d+", output)[:2])) >= MIN_UV
+
+
 def _find_uv() -> str | None:
+    """Return the path of a uv that can download the supported Python, or None."""
     # uv's installer uses ~/.local/bin, which an already open terminal may not have on its PATH.
     directories = [Path.home() / ".local" / "bin", UV_DIRECTORY / "bin", UV_DIRECTORY / "Scripts"]
-    return shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *map(str, directories)]))
+    paths = (shutil.which("uv", path=str(each)) for each in [*os.get_exec_path(), *directories])
+    return next((path for path in paths if path and _is_recent_uv(path)), None)
 
 
 def _install_uv() -> None:
     """Install the pinned uv into `UV_DIRECTORY`, with the pip of any interpreter."""
     installer = next((each for each in _list_interpreters() if each.has_pip or each.has_venv), None)
     if installer is None:
-        raise InstallationError("uv is not installed, and there is no pip to install it")
+        raise InstallationError("no recent uv is installed, and there is no pip to install one")
     print(f"Installing uv {UV_VERSION} into {UV_DIRECTORY}", file=sys.stderr, flush=True)
     UV_DIRECTORY.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=UV_DIRECTORY.parent) as name:
@@ -145,7 +157,7 @@ def _install_uv() -> None:
 
 
 def obtain_uv() -> str:
-    """Return the path of the user's uv, or else install one inside the checkout.
+    """Return the path of the user's uv if it is recent, or else install one inside the checkout.
 
     Raises:
         InstallationError: No interpreter has pip, or pip has failed.
@@ -158,15 +170,9 @@ def obtain_uv() -> str:
     return uv
 
 
-def _format_range(newest: tuple[int, int]) -> str:
-    return f">=3.{MIN_PYTHON[1]},<3.{newest[1] + 1}"
-
-
 def _find_with_uv(uv: str) -> str | None:
     """Return the path of a supported interpreter that uv has downloaded, or None."""
-    # `--managed-python` has the same effect as the last option, but older versions of uv lack it.
-    options = ["--no-project", "--system", "--python-preference=only-managed"]
-    command = [uv, "python", "find", *options, _format_range(NEWEST_TESTED_PYTHON)]
+    command = [uv, "python", "find", "--no-project", "--system", "--managed-python", _UV_REQUEST]
     result = subprocess.run(command, capture_output=True, check=False)
     return None if result.returncode else os.fsdecode(result.stdout).strip()
 
@@ -174,12 +180,7 @@ def _find_with_uv(uv: str) -> str | None:
 def _obtain_with_uv(uv: str) -> str:
     """Return the path of one of uv's interpreters, after downloading one if necessary."""
     if _find_with_uv(uv) is None:
-        # Older versions of uv would reject the flags --no-bin and --no-registry.
-        _run(
-            [uv, "python", "install", _format_range(DOWNLOADED_PYTHON)],
-            UV_PYTHON_INSTALL_BIN="0",
-            UV_PYTHON_INSTALL_REGISTRY="0",
-        )
+        _run([uv, "python", "install", "--no-bin", "--no-registry", _UV_REQUEST])
     path = _find_with_uv(uv)
     if path is None:
         raise InstallationError(f"{uv} does not find the Python that it has installed")
@@ -188,13 +189,10 @@ def _obtain_with_uv(uv: str) -> str:
 
 def choose_remedy(interpreters: list[Interpreter]) -> str:
     """Return one command that installs what this system lacks."""
-    version = f"3.{DOWNLOADED_PYTHON[1]}"
     if sys.platform == "win32":
-        return f"winget install --id Python.Python.{version}"
+        return f"winget install --id Python.Python.{PYTHON_VERSION}"
     if sys.platform == "darwin" and shutil.which("brew"):
-        return f"brew install python@{version}"
-    if shutil.which("dnf"):
-        return "sudo dnf install python3.12"  # Fedora, and RHEL 8 to 10, all have this version.
+        return f"brew install python@{PYTHON_VERSION}"
     uv = _find_uv()
     # Debian's venv package makes a recent Python usable. For an old Python, that package provides
     # pip, with which the next attempt can install uv.
@@ -204,7 +202,7 @@ def choose_remedy(interpreters: list[Interpreter]) -> str:
     if minors and shutil.which("apt-get"):
         return f"sudo apt-get install python3.{max(minors)}-venv"
     if uv:
-        return f'"{uv}" python install {version}'
+        return f'"{uv}" python install {PYTHON_VERSION}'
     return "curl -LsSf https://astral.sh/uv/install.sh | sh"
 
 
@@ -220,7 +218,7 @@ def obtain_python() -> str:
     Raises:
         SystemExit: There is none, and uv could not provide one. The message has a remedy.
     """
-    requirement = f"Python 3.{MIN_PYTHON[1]} or newer is required"
+    requirement = f"Python {PYTHON_VERSION} or newer is required"
     if selected := os.environ.get("PYTHON"):
         interpreter = probe(selected)
         if interpreter is None or interpreter.defect:
@@ -248,6 +246,8 @@ def obtain_python() -> str:
 
 
 if __name__ == "__main__":
+    if "--check" in sys.argv:
+        sys.exit(sys.version_info < MIN_PYTHON)
     try:
         print(json.dumps(obtain_python()) if "--json" in sys.argv else obtain_python())
     except KeyboardInterrupt:

@@ -82,22 +82,29 @@ function Invoke-Candidate {
 
 # Return a command that starts any Python from 3.8.
 function Find-AnyPython {
+    $code = 'import sys; sys.path.pop(0); import json; print(sys.version_info >= (3, 8)); print(json.dumps(sys.executable))'
     $candidates = @('python'), @('python3'), @('py', '-3')
     if ($env:PYTHON) {
         $candidates = @(, @($env:PYTHON)) + $candidates
     }
     foreach ($candidate in $candidates) {
-        if (@(Invoke-Candidate -Command $candidate -Code 'import sys; print(sys.version_info >= (3, 8))') -contains 'True') {
-            return $candidate
+        # Inside the checkout, pyenv starts no Python if it lacks the one in .python-version.
+        foreach ($directory in '.', [IO.Path]::GetTempPath()) {
+            Push-Location -LiteralPath $directory
+            $output = @(Invoke-Candidate -Command $candidate -Code $code)
+            Pop-Location
+            if ($output -contains 'True') {
+                return $output[-1] | ConvertFrom-Json
+            }
         }
     }
     foreach ($uv in 'uv', (Join-Path $HOME '.local/bin/uv')) {
         if (Get-Command $uv -ErrorAction SilentlyContinue) {
             [Console]::Error.WriteLine('Found no Python 3.8 or newer. Getting one through uv.')
-            return $uv, 'run', '--no-project', '--python', '3.13', 'python'
+            return $uv, 'run', '--no-project', '--python', '>=3.8', 'python'
         }
     }
-    $remedy = if ($OnWindows) { 'winget install --id Python.Python.3.13' } else { 'curl -LsSf https://astral.sh/uv/install.sh | sh' }
+    $remedy = if ($OnWindows) { 'winget install --id Python.Python.3.15' } else { 'curl -LsSf https://astral.sh/uv/install.sh | sh' }
     Stop-WithError ('Python 3.8 or newer is required, but none was found. Run this command, and then try again in a new terminal:' +
         [Environment]::NewLine + "  $remedy")
 }
@@ -115,17 +122,26 @@ function Find-Python {
     return $output[-1] | ConvertFrom-Json
 }
 
+# Return the interpreter of .venv. If that is too old or does not run, return the result of Find-Python.
+function Get-Python {
+    $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
+    try {
+        & $VenvPython (Join-Path $Scripts 'interpreter.py') --check 2>&1 | Out-Null
+        $isUsable = $LASTEXITCODE -eq 0
+    }
+    catch {
+        $isUsable = $false
+    }
+    if ($isUsable) {
+        return $VenvPython
+    }
+    return Find-Python
+}
+
 # Create .venv and install the requirements files. This returns quickly if the environment is up to date.
 function Initialize-Environment {
     param([string[]]$Files)
-    $python = $VenvPython
-    $versionCheck = @()
-    if (Test-Path -LiteralPath $python) {
-        $versionCheck = @(Invoke-Candidate -Command @($python) -Code 'import sys; print(sys.version_info >= (3, 11))')
-    }
-    if ($versionCheck.Count -ne 1 -or $versionCheck[0] -ne 'True') {
-        $python = Find-Python
-    }
+    $python = Get-Python
     $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
     & $python (Join-Path $Scripts 'environment.py') $Venv @Files
     if ($LASTEXITCODE -ne 0) {
@@ -137,10 +153,7 @@ function Initialize-Environment {
 function Invoke-Helper {
     param([string]$File, [string[]]$Arguments)
     $nonEmpty = @($Arguments | Where-Object { $_ })
-    $python = $VenvPython
-    if (-not (Test-Path -LiteralPath $python)) {
-        $python = Find-Python
-    }
+    $python = Get-Python
     $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
     & $python (Join-Path $Scripts $File) @nonEmpty "--ps1=$(Get-Runner)"
 }

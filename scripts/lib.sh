@@ -55,17 +55,21 @@ parse_arguments() {
 # find_python: print the path of an interpreter that is recent enough and can create virtual
 # environments. This needs only Python 3.8 or uv, with which it runs interpreter.py.
 find_python() {
-  local candidate
+  local candidate directory python
   for candidate in ${PYTHON:+"$PYTHON"} python3 python3.{15..8} python; do
-    if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 8))' >/dev/null 2>&1; then
-      "$candidate" "$SCRIPTS/interpreter.py"
-      return
-    fi
+    # Inside the checkout, pyenv starts no Python if it lacks the one in .python-version.
+    for directory in . /; do
+      if python=$(cd "$directory" && "$candidate" -c \
+        'import sys; print(sys.executable); sys.exit(sys.version_info < (3, 8))' 2>/dev/null); then
+        "${python##*$'\n'}" "$SCRIPTS/interpreter.py" # A wrapper can print other lines first.
+        return
+      fi
+    done
   done
   for candidate in uv "${HOME:-}/.local/bin/uv"; do
     if command -v "$candidate" >/dev/null; then
       echo "Found no Python 3.8 or newer. Getting one through uv." >&2
-      "$candidate" run --no-project --python 3.13 python "$SCRIPTS/interpreter.py"
+      "$candidate" run --no-project --python '>=3.8' python "$SCRIPTS/interpreter.py"
       return
     fi
   done
@@ -73,17 +77,22 @@ find_python() {
   curl -LsSf https://astral.sh/uv/install.sh | sh"
 }
 
+# python_for VENV: print the environment's interpreter. If that is too old or does not run, print the
+# result of find_python.
+python_for() {
+  if "$1/bin/python" "$SCRIPTS/interpreter.py" --check >/dev/null 2>&1; then
+    printf '%s\n' "$1/bin/python"
+  else
+    find_python
+  fi
+}
+
 # prepare VENV FILE...: create the virtual environment VENV and install the requirements files.
 # This returns quickly if the environment is up to date.
 prepare() {
-  local venv=$1 python
-  shift
-  python=$venv/bin/python
-  # Search for a system Python only if the environment has no working interpreter.
-  if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-    python=$(find_python) || exit 1
-  fi
-  "$python" "$SCRIPTS/environment.py" "$venv" "$@"
+  local python
+  python=$(python_for "$1") || exit 1
+  "$python" "$SCRIPTS/environment.py" "$@"
 }
 
 # prepare_service SERVICE: install the requirements of one service, or of "all", into .venv.
@@ -96,12 +105,12 @@ prepare_service() {
   prepare "$VENV" "${files[@]}"
 }
 
-# helper FILE ARGUMENT...: run a Python script from this directory. If .venv is missing, a system
-# Python is used, so that clusters can still be stopped after the environment has been deleted.
+# helper FILE ARGUMENT...: run a Python script from this directory. It needs no packages, so clusters
+# can still be stopped if .venv has been deleted or has an old Python.
 helper() {
-  local python=$VENV/bin/python file=$1
+  local python file=$1
   shift
-  [ -x "$python" ] || python=$(find_python) || exit 1
+  python=$(python_for "$VENV") || exit 1
   "$python" "$SCRIPTS/$file" "$@"
 }
 

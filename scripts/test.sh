@@ -9,13 +9,10 @@
 #
 # TEST_WORKERS is the number of test processes. The default is 3 on up to two cores, and otherwise 4.
 # 0 runs all tests in one process, which --pdb and -s require.
-# TEST_VENV is the absolute path of a virtual environment to use instead of .venv.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-VENV=${TEST_VENV:-$VENV}
-unset TEST_VENV # Some tests run this script in a checkout of their own.
 suite=quick
 requirements=("${SERVICE_REQUIREMENTS[@]}" "$ROOT/testkit/requirements.txt")
 # Remove --full from the arguments, and keep the others in order.

@@ -37,3 +37,5 @@ Modules:
     cpu_times: Measures the CPU time of each test file, including that of its nodes.
     browser: Drives Chromium to test the dashboards.
 """
+
+from testkit import vendor  # noqa: F401 - checks the version of Python

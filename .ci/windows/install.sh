@@ -27,7 +27,7 @@ fi
 [ ! "$DLL" -nt .ci/windows/bcryptprimitives.c ] || exit 0
 rm -rf .run/wine
 retry micromamba create --quiet --yes --no-pyc --prefix "$PYTHON_HOME" --platform win-64 \
-  --override-channels --channel conda-forge "python=$OLDEST_PYTHON"
+  --override-channels --channel conda-forge "python=$PYTHON_VERSION"
 wineboot --init
 wine reg add 'HKCU\Software\Wine' /v Version /d win10 /f
 wineserver --wait

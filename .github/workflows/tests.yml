@@ -23,7 +23,6 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
@@ -34,7 +33,7 @@ jobs:
       - uses: actions/setup-python@v6
         id: python
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - name: Run the walkthrough and the quick tests in bash
         if: runner.os != 'Windows'
         env:
@@ -61,7 +60,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 30 || 240 }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # The fault tests create network namespaces and mount small file systems.
       options: --init --privileged
     steps:
@@ -85,6 +84,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: ./scripts/test.sh --full deploy/tests/test_chart.py
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: ./scripts/test.sh --full -x deploy/tests/test_kubernetes.py

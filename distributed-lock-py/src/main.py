@@ -7,7 +7,6 @@ import signal
 import sys
 from pathlib import Path
 
-MIN_PYTHON = (3, 11)
 REQUIREMENTS = Path(__file__).resolve().parents[1] / "requirements.txt"
 
 
@@ -21,12 +20,10 @@ def exit_immediately(*_: object) -> None:
 
 
 if __name__ == "__main__":
-    if sys.version_info < MIN_PYTHON:
-        sys.exit(
-            f"Python 3.11 or newer is needed, but this is Python {sys.version.split()[0]}. "
-            "Get it from https://www.python.org/downloads/, or install uv and replace `python` "
-            f'with: uv run --no-project --python 3.13 --with-requirements "{REQUIREMENTS}"'
-        )
+    try:
+        import lock_manager  # noqa: F401 - checks the version of Python
+    except ImportError as error:
+        sys.exit(f'{error} --with-requirements "{REQUIREMENTS}"')
 
     # A subcommand keeps the default handlers, so that an interrupted one does not report success.
     if not (sys.argv[1:] and sys.argv[1][:1].isalpha()):

@@ -72,36 +72,7 @@ def test_incomplete_audit_counts_as_skipped(tmp_path, audit_code, setting, exit_
     assert summary in result.stdout
 
 
-README_COMMAND = """
-set -euo pipefail
-. .ci/lib.sh
-git() { echo revision; }
-has_debian_python() { return "$DEBIAN_EXIT_CODE"; }
-preinstall() { :; }
-./scripts/test.sh() { echo "tests ran in ${TEST_VENV:-.venv}"; }
-DEBIAN_PYTHON=true
-open_logs "$LOGS"
-step check_readme_command
-print_summary
-"""
-
-
-@pytest.mark.skipif(sys.platform == "win32", reason="CI runs in bash")
-@pytest.mark.parametrize(
-    ("debian_code", "environment", "skip_count"), [(0, ".run/debian", 0), (1, ".venv", 1)]
-)
-def test_readme_command_runs_once(tmp_path, debian_code, environment, skip_count):
-    variables = [f"LOGS={tmp_path}", f"DEBIAN_EXIT_CODE={debian_code}"]
-    command = ["env", *variables, "bash", "-c", README_COMMAND]
-    output = subprocess.check_output(command, cwd=ROOT, text=True)
-    (test_run,) = (line for line in output.splitlines() if line.startswith("tests ran in"))
-    assert test_run.endswith(environment)
-    assert f"{skip_count} steps skipped" in output
-
-
-@pytest.mark.parametrize(
-    "name", [".ci/gate-tests.txt", ".ci/client-tests.txt", "testkit/slow-tests.txt"]
-)
+@pytest.mark.parametrize("name", [".ci/gate-tests.txt", "testkit/slow-tests.txt"])
 def test_listed_tests_exist(name):
     lines = (ROOT / name).read_text("utf-8").splitlines()
     paths = [path for line in lines for path in line.partition("#")[0].split()]

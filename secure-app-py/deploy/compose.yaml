@@ -20,7 +20,7 @@ x-node: &node
   restart: on-failure:5
 services:
   network:
-    image: docker.io/library/python:3.13-slim
+    image: docker.io/library/python:3.15-slim
     init: true
     command: [sleep, infinity]
     networks:

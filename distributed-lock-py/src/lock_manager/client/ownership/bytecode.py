@@ -1,7 +1,7 @@
 """The facts about a function that only its code object reveals.
 
-CPython changes its instructions in every release. Run `make callers` on a new one before raising
-`NEWEST_PYTHON`.
+CPython changes its instructions in every release. Run the lock manager's full tests on a new one
+before raising `NEWEST_PYTHON`.
 """
 
 from __future__ import annotations
