@@ -1,7 +1,5 @@
 """Make a plain `pytest` work in any directory, or explain in one sentence what to install."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ pyproject.toml also count.
 The [tool.bandit] section of pyproject.toml lists the checks that are turned off.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

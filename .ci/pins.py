@@ -9,8 +9,6 @@ Each file is complete on its own, because users copy single services. The files 
 because pip would then refuse to install them together with a source directory.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -3,8 +3,6 @@
 Usage: python ranges.py oldest|newest
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

@@ -7,8 +7,6 @@ with one set of dependency versions. The script exits with 1 at the first failur
 the clusters.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

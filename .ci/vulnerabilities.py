@@ -10,8 +10,6 @@ The exit code is 1 if any other pin has a vulnerability. It is 3 if some version
 and CI_AUDIT=required is set, and 0 otherwise.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

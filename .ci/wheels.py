@@ -6,8 +6,6 @@ UV is the path of the `uv` program. Unlike pip, it evaluates environment markers
 platform. The exit code is 1 if a direct or indirect dependency has no wheel.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

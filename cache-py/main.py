@@ -1,7 +1,5 @@
 """Start one node, or run a subcommand such as `doctor`. See `python main.py --help`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Keep the import paths of moved modules working, and import exported names on first use."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module

@@ -11,8 +11,6 @@ administrator's token never leaves this script. The secrets are fetched with a t
 can read only the keys under `shop/` and expires after one minute.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

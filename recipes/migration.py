@@ -8,8 +8,6 @@ Usage:
     python migration.py shop.db && ./start-server
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

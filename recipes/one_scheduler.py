@@ -9,8 +9,6 @@ Usage:
     python one_scheduler.py --follow   # print which one is active
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

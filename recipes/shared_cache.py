@@ -7,8 +7,6 @@ Usage:
     curl http://127.0.0.1:8080/users/7 -d Siti
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

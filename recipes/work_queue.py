@@ -8,8 +8,6 @@ Usage:
     python work_queue.py again      # requeue those messages after you have fixed the cause
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -17,8 +17,6 @@ The exit code is 0 on success, 1 on failure and 2 for invalid arguments. A faile
 nodes that it has started.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ They are stored in .run/<service>/faults/ until the cluster is stopped, so that 
 restarted with the same settings.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

@@ -12,8 +12,6 @@ The example names and values are Indonesian, such as kunci (lock or key), klien 
 nama-antrean (queue name) and nama-kota (city name).
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -4,8 +4,6 @@ The walkthrough doubles as a tutorial, so it sends requests with the tools that 
 curl in bash, and Invoke-WebRequest or curl.exe in PowerShell.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -6,8 +6,6 @@ Simulated users of a small shop send about ten requests per second to each servi
 for the given time. The queues, keys and secrets that they create are not deleted afterward.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

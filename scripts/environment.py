@@ -8,8 +8,6 @@ nothing to do, nothing is printed. An existing environment is never deleted.
 The exit code is 0 on success, or 1 with a message on stderr.
 """
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The exit code is 0 on success, 1 on failure and 2 for invalid arguments.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

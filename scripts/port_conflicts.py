@@ -1,7 +1,5 @@
 """Explain why a port cannot be used, and find the process that is listening on it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Helpers for the script's own process and for the background processes that it starts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

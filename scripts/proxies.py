@@ -10,8 +10,6 @@ Clients bypass the proxies. So do a lock node's requests to the HTTP ports of it
 sends only on behalf of clients. Each lock dashboard therefore shows both sides of a partition.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -7,8 +7,6 @@ Raft ports are 1000 below its HTTP ports. The PORT_BASE environment variable mov
 The flags are the ones in the services' READMEs. nodekit's `cli/layouts.py` builds them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace

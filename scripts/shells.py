@@ -3,8 +3,6 @@
 The scripts suggest commands to run next, and those must work in the user's shell.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import dataclass

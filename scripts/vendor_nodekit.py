@@ -3,8 +3,6 @@
 `make nodekit` runs this script.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from nodekit_modules import units

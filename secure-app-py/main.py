@@ -4,8 +4,6 @@
 subcommand.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Earlier spellings of public names, kept so that existing test suites continue to work."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

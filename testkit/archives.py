@@ -1,7 +1,5 @@
 """Extraction of the tar archives in the tests' fixtures, on every supported Python."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -19,8 +19,6 @@ Tests import this module before pytest loads it as a plugin, so it opts out of a
 with the marker PYTEST_DONT_REWRITE.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

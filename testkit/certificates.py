@@ -1,7 +1,5 @@
 """Certificates with chosen dates, for tests of their expiry."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path

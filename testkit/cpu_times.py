@@ -6,8 +6,6 @@ The suites are limited by CPU time, whereas `--durations` mostly shows how long 
 plugin reads `/proc`, so on other systems than Linux it counts only the processes that have exited.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """The ways in which a disk damages a file, for tests with simulated or real nodes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from enum import Enum

@@ -10,8 +10,6 @@ The documentation site loads Mermaid from the internet. Without a connection, it
 as text.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from functools import cache

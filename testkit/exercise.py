@@ -13,8 +13,6 @@ The bugs come from the services' mutation tables (see mutations.py). exercises.t
 reports, questions and answers.
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import os

@@ -1,7 +1,5 @@
 """Imitations of file systems and disk errors that the test machine does not have."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -9,8 +9,6 @@ This plugin freezes the objects that exist before each test file starts, and lat
 them. Enable it with `pytest -p testkit.gc_pauses`.
 """
 
-from __future__ import annotations
-
 import gc
 
 import pytest

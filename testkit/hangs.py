@@ -8,8 +8,6 @@ outlasts the timeout by a quarter, this plugin prints all stacks and ends the pr
 Enable it with `pytest -p testkit.hangs`.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import sys

@@ -8,8 +8,6 @@ An operation ends with one of three statuses:
   connection reset or a response with `"definite": false`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path

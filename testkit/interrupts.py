@@ -5,8 +5,6 @@ pytest runs in the background, a test that sends Ctrl-C to a child would wait fo
 exit. Enable the plugin with `pytest -p testkit.interrupts`.
 """
 
-from __future__ import annotations
-
 import signal
 
 

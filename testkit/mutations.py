@@ -18,8 +18,6 @@ listed at the end, because they need a more specific test.
 The exit code is 0 if every mutation was caught, and 1 if one survived or no longer applies.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -9,8 +9,6 @@ leaves the short files for the end. It never changes which tests run. Enable it 
 `pytest -p testkit.ordering`.
 """
 
-from __future__ import annotations
-
 from itertools import chain, zip_longest
 from typing import Protocol, TypeVar
 

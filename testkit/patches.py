@@ -1,7 +1,5 @@
 """Patches that the tests of several services apply to the code under test."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager
 from itertools import chain, repeat

@@ -8,8 +8,6 @@ The name `playground` selects the pictures of the playground and the story viewe
 cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -13,8 +13,6 @@ hides that work, so each service has a data set of a realistic size.
 The single writes are those that a stopped node misses.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

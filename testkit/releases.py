@@ -1,7 +1,5 @@
 """The table of releases, and their extraction from the repository's git history."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -9,8 +9,6 @@ unless the command line has a path or `-k`. Those files are not even imported, b
 collects every file, and that takes a large part of the run.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

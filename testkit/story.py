@@ -9,8 +9,6 @@ menu above the code lists all other functions of the step. For the cache, the pa
 the transition tables.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -7,8 +7,6 @@ shells, and some of them have sessions of their own. On Linux, this process adop
 On other systems it only runs the command.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

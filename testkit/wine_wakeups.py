@@ -8,8 +8,6 @@ Enable it with `pytest -p testkit.wine_wakeups`, and only under Wine, so that th
 still detect a wakeup that the project's own code has left out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -14,8 +14,6 @@ have no access lists, and a connection to a closed port is refused at once inste
 Wine also loses some wakeups of an event loop (see testkit/wine_wakeups.py).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

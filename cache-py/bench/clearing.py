@@ -4,8 +4,6 @@ On two 2 GHz Xeon cores, clearing 40,000 keys takes 4.5 s. Keys that some node h
 three times as long as the others, because their copies must be invalidated.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -1,7 +1,5 @@
 """A local cache cluster for scripts that do not use asyncio."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

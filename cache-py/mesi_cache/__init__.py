@@ -8,8 +8,6 @@ shows the order of a start, for both standalone and embedded nodes. `memoize/com
 explains how each memoized result is computed once for the whole cluster.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING

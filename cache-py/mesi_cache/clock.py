@@ -1,7 +1,5 @@
 """The clock for leases, which is monotonic and keeps running while the machine is suspended."""
 
-from __future__ import annotations
-
 from mesi_cache.vendor.nodekit.system.clock import seconds
 
 __all__ = ["now_ms", "seconds"]

@@ -4,8 +4,6 @@ An invalid configuration raises `ConfigError` before anything is written to disk
 it as one line on stderr and exits with status 2.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping, Sequence

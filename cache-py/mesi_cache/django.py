@@ -24,8 +24,6 @@ no call raises. A skipped write or delete leaves the old value in the cache.
 cache-py/docs/reference.md lists the result of each call.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar

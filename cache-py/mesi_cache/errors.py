@@ -1,7 +1,5 @@
 """The exceptions and result types of the Python API."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

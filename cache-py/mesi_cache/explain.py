@@ -1,7 +1,5 @@
 """Explanations of requests, line transitions and messages in textbook MESI terms, for the log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from mesi_cache.core.messages import (

@@ -13,8 +13,6 @@ During an outage with `ignore_exceptions`, `set` and `clear` return False, `inc`
 None, and `delete_many` reports its keys as failed.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, ClassVar, Self
 

@@ -1,7 +1,5 @@
 """The node's metrics and their public names. The hot path only increments plain integers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from mesi_cache.vendor.nodekit.observability.metrics import (

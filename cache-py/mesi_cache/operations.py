@@ -4,8 +4,6 @@
 write. Validation, serialization and the interpretation of results are defined here, once.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Conversion between Python values and the JSON text that the cache stores."""
 
-from __future__ import annotations
-
 import hmac
 import pickle
 from collections.abc import Iterable

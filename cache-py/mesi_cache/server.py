@@ -4,8 +4,6 @@ The node shuts down within five seconds. A startup error prints one line to stde
 status 2. `Member.start` has the order of a start, which embedded nodes share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

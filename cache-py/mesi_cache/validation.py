@@ -1,7 +1,5 @@
 """Validation of the keys and durations that Python callers pass in, and the JSON encoding."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import Any, TypeAlias

@@ -4,8 +4,6 @@ Both frameworks expect a cache that stores any picklable value, and that reports
 Python API would raise an exception about the value.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import re

@@ -1,7 +1,5 @@
 """Print the Mermaid state diagrams for DESIGN.md, generated from the transition tables."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The HTTP and startup contract that all services share, checked against the real `main.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ pip. The new environment finds the dependencies of this test run through a .pth 
 downloaded, but pip still checks that the declared dependencies are satisfied.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

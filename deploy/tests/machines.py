@@ -1,7 +1,5 @@
 """Machines that boot the real systemd, on a network that has no connection to the outside."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

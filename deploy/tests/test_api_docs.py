@@ -1,7 +1,5 @@
 """Tests in Chromium for the interactive API documentation of each service."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The blocking clients offer the same methods and exceptions as the asyncio clients."""
 
-from __future__ import annotations
-
 import inspect
 import pydoc
 import re

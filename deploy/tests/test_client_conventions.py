@@ -1,7 +1,5 @@
 """The clients and commands of all four services follow the same conventions."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tokens and certificate authorities can be replaced under running clients and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

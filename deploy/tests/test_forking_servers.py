@@ -1,7 +1,5 @@
 """The blocking clients work in servers that use them and then fork, with or without fork hooks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

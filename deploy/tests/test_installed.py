@@ -1,7 +1,5 @@
 """Tests of the installed commands, the deployment files and the recipes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

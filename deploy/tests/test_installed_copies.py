@@ -1,7 +1,5 @@
 """Tools in a source tree run that tree's code, even if the services are installed too."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

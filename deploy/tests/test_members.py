@@ -1,7 +1,5 @@
 """Run the commands of docs/members.md with each service, on nodes with TLS, tokens and a secret."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

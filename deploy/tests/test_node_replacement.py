@@ -1,7 +1,5 @@
 """A client that was given one URL keeps working while every node is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import aclosing, closing

@@ -1,7 +1,5 @@
 """Tests of the contents and metadata of the wheels."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """All four services behind real nginx and HAProxy, with the configurations in deploy/."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The clients report the error pages of a real proxy like the errors of a node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests that clients, commands and forwarding nodes reject another program's confirmations."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

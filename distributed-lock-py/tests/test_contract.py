@@ -1,7 +1,5 @@
 """Tests of the contract that all four services share, run against the real `main.py`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The pages keep their paths, so their relative links work both in the repository 
 link to a source file or a directory leads to a generated page that shows it.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import sys

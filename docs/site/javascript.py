@@ -1,7 +1,5 @@
 """The JavaScript that the theme would load from unpkg.com, so that the site works offline."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tarfile

@@ -4,8 +4,6 @@ Flags and subcommands come from each command's own help. Metrics and the HTTP AP
 cluster that runs on loopback while the site is built.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import io

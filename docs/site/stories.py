@@ -1,7 +1,5 @@
 """Generate the site's stories by playing them: a viewer for each service, and an index."""
 
-from __future__ import annotations
-
 import argparse
 
 from mkdocs.exceptions import PluginError

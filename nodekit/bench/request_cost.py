@@ -7,8 +7,6 @@ generates load on 32 connections. The benchmark reports the server's CPU time, w
 less on other load on the machine than throughput does.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

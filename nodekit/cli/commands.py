@@ -14,8 +14,6 @@ Every subcommand waits for the modules that define all the others. Such a module
 import a node's code, sqlite3 or cryptography only inside the function that needs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -7,8 +7,6 @@ This module imports only the standard library, because the scripts run before an
 installed, and testkit's copy lacks the rest of nodekit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

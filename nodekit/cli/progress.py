@@ -1,7 +1,5 @@
 """Progress bars for long-running commands, shown only if stderr is a terminal."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The arguments that all clients share: `urls`, `token`, `tls` and durations."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """The token and the CA file of a client, both of which may be replaced while it runs."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

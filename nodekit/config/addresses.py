@@ -5,8 +5,6 @@ Host names are case-insensitive. A Markdown link that was pasted from a document
 `[http://a:1](http://a:1)`, is replaced by its target.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable

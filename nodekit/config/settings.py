@@ -14,8 +14,6 @@ dash) or the variable `MESI_CACHE_CAPACITY`. A flag takes precedence over a vari
 raises `ConfigError`, and the node exits with code 2 before it has written anything.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import re

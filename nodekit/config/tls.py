@@ -6,8 +6,6 @@ CA, and earlier versions reject such an individual certificate. The verification
 set explicitly to accept both on every version.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import ssl

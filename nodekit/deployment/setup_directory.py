@@ -1,7 +1,5 @@
 """The directory that `init` creates, with one subdirectory for each node and one for clients."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ expired one, so this module uses `cryptography`. The result serves monitoring on
 decides whether a certificate is trusted.
 """
 
-from __future__ import annotations
-
 import re
 import time
 import warnings

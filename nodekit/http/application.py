@@ -8,8 +8,6 @@ A service with its own authentication or auditing overrides steps of this pipeli
 `dispatch` or `open_stream`, and finally `finish` or `on_abandoned`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -8,8 +8,6 @@ If the outcome of the request is unknown, the body contains `"definite": false`.
 knows that a retry might apply the operation twice.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import secrets

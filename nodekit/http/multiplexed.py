@@ -4,8 +4,6 @@ Each request is parsed, authorized and handled as on the fast path of `server.py
 needs aiohttp is declined, and the client then repeats it on a plain connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -5,8 +5,6 @@ stores the request and responds later. The fast path in `server.py` and the aioh
 `application.py` both build the same object, so a handler behaves identically on both.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ A service has a closed form, which takes its facts from the latest inspection, a
 which takes them from the running node. `Lifecycle.open` and `Lifecycle.close` switch between them.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from enum import Enum

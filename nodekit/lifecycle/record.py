@@ -7,8 +7,6 @@ a sync. If a power failure loses that file, the older positions in `directory.js
 Neither file contains user data, and a node that finds one damaged continues as if it were absent.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

@@ -8,8 +8,6 @@ A regular file has no reader to wait for. It is written directly, so that it has
 after SIGKILL. Output that must be complete, such as the audit log, must not use this module.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import os

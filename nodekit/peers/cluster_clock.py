@@ -15,8 +15,6 @@ does not interrupt that wait.
 docs/node-reference.md lists the situations in which a wall clock matters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

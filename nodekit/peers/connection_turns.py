@@ -5,8 +5,6 @@ therefore wait for their turn, and mostly reuse the connections that have become
 open connections would instead let waiting requests block all others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Opening the connection for an outgoing link."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

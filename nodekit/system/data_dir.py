@@ -7,8 +7,6 @@ The directory contains three files for this purpose:
     incarnation     A number that increases with every start.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ All functions block on disk I/O, and on Windows they may retry for up to `RETRY_
 them in a thread or before the event loop starts.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -5,8 +5,6 @@ start. In the last case, one line on stderr gives the reason. Under systemd, a n
 does not exist yet exits with 75 instead, so that its unit starts it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -7,8 +7,6 @@ These functions do nothing before `attach`. A node that is embedded in another p
 never reports on that program's behalf.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -4,8 +4,6 @@ Tests run on uvloop, as nodes do. The TLS and peer connection tests also run on 
 which nodes use on Windows and when they are embedded in an application.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

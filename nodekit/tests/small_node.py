@@ -5,8 +5,6 @@ Start a node as follows, and send it a word with `POST /say`:
     python -m nodekit.tests.small_node --id=n1 --addr=127.0.0.1:8000 --peers=http://127.0.0.1:8001
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

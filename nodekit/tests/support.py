@@ -1,7 +1,5 @@
 """A fake node and raw HTTP helpers for the server tests."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

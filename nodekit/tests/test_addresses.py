@@ -1,7 +1,5 @@
 """Tests for parsing addresses and URLs."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodekit.config.addresses import (

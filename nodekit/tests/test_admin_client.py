@@ -1,7 +1,5 @@
 """Tests for the admin client and for the input handling that all commands share."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from click.testing import CliRunner

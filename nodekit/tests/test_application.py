@@ -1,7 +1,5 @@
 """Tests for routing, authorization, the common routes and event streams."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests for the blocking client wrappers, including their use with threads and forks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The order and the duration of the calls of a burst, against real servers in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

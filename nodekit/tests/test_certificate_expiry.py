@@ -1,7 +1,5 @@
 """The warnings about certificates that expire soon, and the reloading of expired ones."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import time

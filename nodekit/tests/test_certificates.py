@@ -1,7 +1,5 @@
 """Generated certificates against the rules of strict TLS clients."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

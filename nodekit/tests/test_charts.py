@@ -1,7 +1,5 @@
 """Tests for the dashboards' charts, in a browser and under the Content Security Policy."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the arguments that all clients share."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

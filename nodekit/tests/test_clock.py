@@ -1,7 +1,5 @@
 """Tests that each platform gets its clock that includes suspended time."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of cluster time on simulated machines whose clocks step, stop and restart."""
 
-from __future__ import annotations
-
 import os
 import random
 from itertools import permutations

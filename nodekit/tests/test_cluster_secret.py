@@ -1,7 +1,5 @@
 """Tests of replacing the cluster secret while nodes are linked."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The limits on an asyncio client's connections, against the real server in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for peer links: the handshake, batching, reconnection and flow control."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

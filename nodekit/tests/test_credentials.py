@@ -1,7 +1,5 @@
 """Tests of tokens that come from a function, and of CA files that change."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

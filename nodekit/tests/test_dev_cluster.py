@@ -1,7 +1,5 @@
 """Tests for the port selection and log output of the development cluster."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

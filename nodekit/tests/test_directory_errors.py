@@ -1,7 +1,5 @@
 """Tests of the errors in reading, saving and salvaging a data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of the mechanisms with which a node observes its disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests for decoding text in the formats that editors and shells write."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

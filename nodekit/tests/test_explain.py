@@ -1,7 +1,5 @@
 """Tests for algorithm explanations and the classroom message delay."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

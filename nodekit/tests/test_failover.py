@@ -1,7 +1,5 @@
 """Tests of `NodeGroup` against scripted nodes, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Properties of the failover state machine, for seeded sequences of outcomes and without I/O."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 

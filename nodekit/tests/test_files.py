@@ -1,7 +1,5 @@
 """Tests for file retries, syncing, private files and locks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

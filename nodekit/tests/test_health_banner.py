@@ -1,7 +1,5 @@
 """Tests in Chromium for the health banner that every dashboard opens with."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

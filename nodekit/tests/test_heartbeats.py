@@ -1,7 +1,5 @@
 """Tests for the detection of silent peers, on a simulated network in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests of what proxies do to requests: other origins, decoded paths and shared connections."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Tests of wrapped commands with real processes, signals and terminals."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

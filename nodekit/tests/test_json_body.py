@@ -1,7 +1,5 @@
 """Tests for decoding JSON request bodies and for the resulting error messages."""
 
-from __future__ import annotations
-
 import codecs
 import tracemalloc
 from typing import Annotated, Literal

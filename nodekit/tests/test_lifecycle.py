@@ -1,7 +1,5 @@
 """Tests for the lifecycle of data directories, with real files and reports passed by hand."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The warning about the first request that a limit refuses."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Tests of the waits in `members add` and `members remove`, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from random import Random

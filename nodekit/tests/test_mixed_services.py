@@ -1,7 +1,5 @@
 """Real nodes of different services that list each other as peers, as after a forgotten `cd`."""
 
-from __future__ import annotations
-
 import re
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests of the asyncio client and the server on a multiplexed connection."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Tests of the log messages and the metrics that all services share."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import inspect

@@ -1,7 +1,5 @@
 """Tests that the header cache returns the same results as a full parse with llhttp."""
 
-from __future__ import annotations
-
 import httptools
 import pytest
 

@@ -1,7 +1,5 @@
 """A node's DNS lookups, with a name server that is slow, silent or failing."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

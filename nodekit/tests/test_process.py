@@ -1,7 +1,5 @@
 """Tests for process setup: the data directory, ports, descriptors, logging and metrics."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests for querying and forwarding to other nodes with the client's token."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partialmethod

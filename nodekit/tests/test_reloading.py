@@ -1,7 +1,5 @@
 """Tests for reloading tokens and certificates in a running server, and for the token commands."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

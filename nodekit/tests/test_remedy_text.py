@@ -1,7 +1,5 @@
 """Tests of the commands and the advice in a node's refusals."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

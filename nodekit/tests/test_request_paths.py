@@ -1,7 +1,5 @@
 """Revocation, refusals, disconnects and shutdown work alike on all three request paths."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The reasons that `status --safe_to_stop` gives for members that it could not reach."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the HTTP server: parity with aiohttp, pipelining, timeouts and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import ssl

@@ -1,7 +1,5 @@
 """Tests of the numbering of requests, and of the table of sessions."""
 
-from __future__ import annotations
-
 import copy
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for loading settings from flags and variables, and for the generated help."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

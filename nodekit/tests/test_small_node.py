@@ -1,7 +1,5 @@
 """An end-to-end test of the example node, run as real processes."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

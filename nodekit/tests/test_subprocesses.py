@@ -1,7 +1,5 @@
 """Tests for running user commands: exit codes, signals and termination of descendants."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

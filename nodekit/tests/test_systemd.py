@@ -1,7 +1,5 @@
 """Tests of a start under systemd. deploy/tests/test_machines.py uses the real systemd."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests for command output to terminals and pipes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for TLS trust and for loading PEM files."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import gc

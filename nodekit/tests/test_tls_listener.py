@@ -1,7 +1,5 @@
 """Tests of the limit on unfinished TLS handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

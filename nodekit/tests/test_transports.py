@@ -1,7 +1,5 @@
 """Tests of both transports against real sockets, with valid, unusual and broken responses."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests of the clients against name servers and nodes that do not respond."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests that nodekit can be vendored: exact copies, relative imports and no private APIs."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

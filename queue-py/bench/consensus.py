@@ -10,8 +10,6 @@ Run it from the root of the repository:
     PYTHONPATH=queue-py:distributed-lock-py/src .venv/bin/python queue-py/bench/consensus.py
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

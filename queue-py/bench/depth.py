@@ -11,8 +11,6 @@ With `--groups`, the messages belong to that many groups. A new owner then build
 message before it serves, as it does for messages with a delay or a TTL.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

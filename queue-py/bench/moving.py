@@ -10,8 +10,6 @@ one takes 0.9 s, and the handover after SIGTERM takes 0.1 s. No request is rejec
 changes, and the slowest response takes 0.3 s.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

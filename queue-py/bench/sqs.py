@@ -13,8 +13,6 @@ target's CPU time to that of the native API. The native API acknowledges and fet
 whereas SQS needs two.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """The interface for the systems that sqs.py measures, and its implementation for this queue."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -20,8 +20,6 @@ The difference matters to a client that sends one operation in each frame. A cli
 operations into each frame, as `QueueClient` does under load, would hardly notice.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -18,8 +18,6 @@ messages to other consumers.
 A forked child that continues a `consume` loop gets its own subscription.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator

@@ -1,7 +1,5 @@
 """The node's clocks. Decisions use monotonic time, and wall-clock time is mainly for display."""
 
-from __future__ import annotations
-
 import time
 
 from message_queue.vendor.nodekit.system import clock

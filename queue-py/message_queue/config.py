@@ -1,7 +1,5 @@
 """The configuration of a queue node. See `nodekit/config/settings.py` for how it is loaded."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The hot path only increments plain integers. The Prometheus output is built on each scrape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -35,8 +35,6 @@ The rest of the package covers these topics:
   `client/_producing.py`
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -8,8 +8,6 @@ busy loop, that iteration would cost little. In an idle cluster, however, a sing
 through four processes, and an extra iteration in each of them adds directly to its latency.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice

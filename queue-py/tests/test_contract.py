@@ -1,7 +1,5 @@
 """Checks of the contract that all four services share, run against the queue's `main.py`."""
 
-from __future__ import annotations
-
 import pytest
 
 from queue_support.contract_service import SERVICE

@@ -8,8 +8,6 @@ field. `FUZZ_EXAMPLES=200` adds 200 random requests per operation, and `SCHEMATH
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

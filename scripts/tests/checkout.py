@@ -1,7 +1,5 @@
 """A copy of the whole repository in which the commands of the manuals are run with bash."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Pages are identified by their path relative to the repository root. Where a func
 heading, it selects that `##` or `###` section, and an empty heading selects the whole page.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Run the shell commands of a service's manual and compare the responses with the manual's."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

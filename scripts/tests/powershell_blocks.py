@@ -1,7 +1,5 @@
 """Collect the PowerShell examples of all manuals and run them in a real PowerShell."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

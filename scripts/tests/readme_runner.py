@@ -3,8 +3,6 @@
 Each bash block shows its responses, and the PowerShell block after it must get the same ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -10,8 +10,6 @@ This covers the releases from 0.3.0, and is part of the release run. Exclude a t
 a private name that is gone, or asserts behavior whose change the changelog lists.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil

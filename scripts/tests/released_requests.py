@@ -8,8 +8,6 @@ Recording runs every request on two fresh clusters. A value that differs between
 as an ID or a timestamp, is replaced with the name of its type.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

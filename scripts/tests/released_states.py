@@ -9,8 +9,6 @@ Each class has three steps, which the upgrade tests call in this order:
 A write that `send` may repeat is idempotent, so that a failover cannot change the expected state.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

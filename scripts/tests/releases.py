@@ -1,7 +1,5 @@
 """Run clusters of earlier releases, which are extracted from the repository's git history."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

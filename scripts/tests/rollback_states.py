@@ -8,8 +8,6 @@ here add snapshots, compacted logs and archives, and everything that the last re
 runs on any release, and can be repeated. Both need the small limits of `use_small_limits`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Run manuals whose commands depend on each other through variables, files or node restarts."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

@@ -1,7 +1,5 @@
 """A server that is not a node: either another program, or a proxy that removes all headers."""
 
-from __future__ import annotations
-
 import http.client
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """A student's terminal, in which nothing is installed except the services' requirements."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tokens and certificates in the real services: reloading, warnings and the `dev` command."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

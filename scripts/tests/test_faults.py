@@ -1,7 +1,5 @@
 """Tests of break.sh and of start.sh --classroom."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

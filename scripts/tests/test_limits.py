@@ -5,8 +5,6 @@ the row's first cell, and its value lists the numbers of the column "Limit" in t
 ignores all other words. It converts sizes to bytes and durations to milliseconds.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Relative links in the manuals point to existing files, headings and definitions."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The lock manager on old data, with a member that has been down since the upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of each service's main.py during startup, before the server is running."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the scripts with which `make security` evaluates bandit and pip-audit reports."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import re

@@ -1,7 +1,5 @@
 """The Prometheus rules and the services' metrics and logs."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of the PowerShell scripts and of the manuals' PowerShell examples, run with pwsh."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

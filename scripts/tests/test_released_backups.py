@@ -1,7 +1,5 @@
 """The current code restores the backups that each release's own command has written."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Each release's clients work with current nodes, and its programs with the current packages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

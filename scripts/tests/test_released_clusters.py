@@ -1,7 +1,5 @@
 """The current code takes over the data directories that real nodes of each release wrote."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Nack reasons and single dead letters with a node of the last release, and clients of 0.6.0."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """The lock programs in each release's manuals and recipes work with the current client."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

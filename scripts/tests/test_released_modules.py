@@ -1,7 +1,5 @@
 """Check that the modules of the regrouped directories still import under their released names."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A node refuses peers that are too old, and both ways forward keep the data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

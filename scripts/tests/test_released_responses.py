@@ -4,8 +4,6 @@ New fields may be added, and `detail` texts may change. Status codes, `error` st
 recorded values must stay the same.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Make newcomers' mistakes on real nodes, and follow each remedy exactly as it is printed."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -3,8 +3,6 @@
 All nodes change their release together, so no peer can supply what a node has failed to read.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

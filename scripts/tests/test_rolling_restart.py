@@ -1,7 +1,5 @@
 """The logs of real clusters that are restarted under traffic, as docs/upgrading.md describes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable

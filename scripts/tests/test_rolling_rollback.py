@@ -4,8 +4,6 @@ The steps are those of docs/upgrading.md. One current client stays open, and kee
 each of the three passes. None of its calls may fail, and every acknowledged write must survive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

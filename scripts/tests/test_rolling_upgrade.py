@@ -3,8 +3,6 @@
 After each upgrade, requests go to every node, so old and new nodes must exchange peer messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The join and discovery requests of the queue and the cache, which carry the cluster secret."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing

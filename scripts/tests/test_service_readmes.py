@@ -3,8 +3,6 @@
 The tests also perform the steps that a README describes in prose, and check the quoted log lines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The commands in the guided tour, the classroom manual and testkit's README work."""
 
-from __future__ import annotations
-
 import io
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A wrong wall clock on one node changes no TTL and revives no credential, and nodes report it."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The section "The path of a write" in each DESIGN.md names code that exists."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

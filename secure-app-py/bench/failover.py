@@ -16,8 +16,6 @@ The script also compares the rate of sets with and without a witness. A set send
 witness while the replica is in step.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

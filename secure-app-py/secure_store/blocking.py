@@ -11,8 +11,6 @@ Example:
     ```
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, Self
 

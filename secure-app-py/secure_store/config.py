@@ -4,8 +4,6 @@ An invalid setting raises `ConfigError` before anything is written. The process 
 to stderr and exits with code 2.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

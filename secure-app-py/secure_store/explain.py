@@ -1,7 +1,5 @@
 """Log messages that explain authorization and replication decisions. They never contain values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from secure_store.core.access.policy import Effect, PolicySet, Verb, find_deciding_rule

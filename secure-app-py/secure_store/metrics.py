@@ -3,8 +3,6 @@
 The hot path only increments plain integers. Prometheus output is built when it is scraped.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from secure_store.vendor.nodekit.observability.metrics import (

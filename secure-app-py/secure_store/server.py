@@ -9,8 +9,6 @@ removed token. Expiry, certificate reloading, the clock and the dashboard's feed
 restart with backoff, because a delay there is better than an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """The contract that all services share (`testkit.contract`), tested against the real `main.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -19,8 +19,6 @@ counts only successful calls, whereas their p99 includes the failed ones.
   than 10 s.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

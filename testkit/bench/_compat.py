@@ -1,7 +1,5 @@
 """The command lines of the services' `bench/` scripts, translated for the harness."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

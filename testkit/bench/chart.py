@@ -3,8 +3,6 @@
 `python -m testkit.bench.chart` rewrites the picture.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Turns in which one worker drains a backlog, which is produced outside the measured time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

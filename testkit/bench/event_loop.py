@@ -1,7 +1,5 @@
 """Selection of the event loop for benchmarks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from importlib import import_module

@@ -5,8 +5,6 @@ would mostly measure the client. This client supports only what the benchmarks n
 connection, pipelining, and response bodies with `Content-Length` or chunked encoding.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import cast

@@ -1,7 +1,5 @@
 """Load generation at full speed, and the figures that it yields."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

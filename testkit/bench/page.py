@@ -1,7 +1,5 @@
 """Storage of results in the tables of docs/speed.md."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The systems that the services are compared with, and how to install them."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, replace
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Callers that are separate processes, each with a client of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The Markdown that the benchmarks print."""
 
-from __future__ import annotations
-
 import math
 import os
 import platform

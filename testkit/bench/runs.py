@@ -1,7 +1,5 @@
 """The two kinds of run: a comparison at full speed, and a sustained load on one service."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack

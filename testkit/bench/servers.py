@@ -1,7 +1,5 @@
 """Server processes for a measurement, and the resources that they use."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -3,8 +3,6 @@
 docs/benchmark-reference.md explains why memory and disk use grow at first, even without a leak.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

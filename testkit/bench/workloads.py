@@ -1,7 +1,5 @@
 """The rows that the benchmark can measure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial

@@ -10,8 +10,6 @@ It complements `locks`, and reads the same history. It recognizes these kinds of
 The history must not contain forced releases, which end a minimum hold time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple

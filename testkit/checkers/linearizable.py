@@ -9,8 +9,6 @@ An operation with an unknown outcome may take effect at any time after its invoc
 failed operation had no effect and is ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -17,8 +17,6 @@ violation regardless of clocks and network delays. The checker's running time is
 length of the history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final

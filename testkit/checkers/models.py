@@ -6,8 +6,6 @@ with an unknown outcome has no result, so it is applied without that comparison.
 hashable. Arguments and results are plain JSON values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol

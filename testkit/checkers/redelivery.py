@@ -18,8 +18,6 @@ Receipts also reveal three impossible situations: two deliveries with the same r
 attempt number, and a delivery by an owner after its successor has delivered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

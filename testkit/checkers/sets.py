@@ -3,8 +3,6 @@
 The history consists of `add` operations whose argument is the element.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

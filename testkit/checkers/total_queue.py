@@ -23,8 +23,6 @@ The checker verifies that:
 It also counts duplicate deliveries by cause. The options of `check()` make it stricter.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field

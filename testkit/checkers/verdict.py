@@ -1,7 +1,5 @@
 """The result type that all checkers return."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A cluster of real node processes, with process and network faults."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -3,8 +3,6 @@
 This replaces netem, which the kernels of many virtual machines and CI runners lack.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import os

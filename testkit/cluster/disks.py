@@ -1,7 +1,5 @@
 """Slow, hung and full disks for real node processes. This requires Linux, root and a C compiler."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Disk faults for tests with real processes: truncated files, bit flips and a full disk."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from random import Random

@@ -10,8 +10,6 @@ the requested arguments, environment and working directory.
 This file runs as a script and must not import testkit.
 """
 
-from __future__ import annotations
-
 import ast
 import ctypes
 import gc

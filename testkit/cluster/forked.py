@@ -1,7 +1,5 @@
 """Client for fork_server.py, which starts nodes without repeating their imports (Linux only)."""
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

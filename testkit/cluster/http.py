@@ -5,8 +5,6 @@ implicitly and returns network errors as values, so a test can distinguish a fai
 one whose outcome is unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ All addresses are in 127.0.0.0/8, which the namespaces are configured to route. 
 the same flags as on loopback, without a cluster secret or a tokens file.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterable, Mapping

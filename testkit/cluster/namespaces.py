@@ -5,8 +5,6 @@ namespaces are held only by file descriptors, threads and processes. The kernel 
 with its interfaces, routes and firewall rules, when the last of those is gone.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

@@ -11,8 +11,6 @@ higher port as a marker instead. Both ports lie below the ephemeral range that t
 outgoing connections.
 """
 
-from __future__ import annotations
-
 import atexit
 import random
 import socket

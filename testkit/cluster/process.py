@@ -1,7 +1,5 @@
 """A node's child process, with a log file and guaranteed cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import functools

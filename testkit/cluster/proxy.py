@@ -13,8 +13,6 @@ There are three kinds of fault:
 * `delay(ms)` delays every chunk by a fixed time and preserves the order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

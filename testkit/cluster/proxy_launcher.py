@@ -13,8 +13,6 @@ such as that of a node that joins the ring. Only connections opened through aioh
 This file runs as a script and must not import testkit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import runpy

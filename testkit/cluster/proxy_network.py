@@ -3,8 +3,6 @@
 It needs no privileges and works on every platform.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from testkit.cluster.proxy import LinkProxy

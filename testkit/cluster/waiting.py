@@ -1,7 +1,5 @@
 """Helpers for polling a condition and for recording HTTP outcomes in a history."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

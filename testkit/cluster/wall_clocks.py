@@ -1,7 +1,5 @@
 """Wall clocks of node processes that a test can set, through libfaketime."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 _PATTERNS = ("lib/*/faketime", "lib*/faketime", "local/lib/faketime")

@@ -4,8 +4,6 @@ On Windows, a node is a small process tree: the `python.exe` of a virtual enviro
 real interpreter as a child and waits for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

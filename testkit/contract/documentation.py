@@ -1,7 +1,5 @@
 """Checks of a node's API documentation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from typing import Any

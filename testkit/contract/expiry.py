@@ -1,7 +1,5 @@
 """The contract check for the warning about a certificate that expires soon."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

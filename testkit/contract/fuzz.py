@@ -4,8 +4,6 @@
 failure shows the request that caused it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

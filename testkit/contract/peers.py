@@ -1,7 +1,5 @@
 """Contract checks for the connections between nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Contract checks for unusual and invalid requests, which must never cause a 500 response."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Contract checks for the standard endpoints and response headers of every node."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """The description of a service for the contract checks, and a running cluster to check."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

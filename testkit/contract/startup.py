@@ -4,8 +4,6 @@ A configuration error must produce one line on stderr and exit code 2. A shutdow
 fast.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -8,8 +8,6 @@ repair itself, and all data must then survive the loss of another node.
 exit code is 1 if a call fails or takes more than 3 s, or if any of the data is lost.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """The operator's commands against a cluster of the fault table."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The rows of the disk table."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Callable

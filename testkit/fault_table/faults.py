@@ -1,7 +1,5 @@
 """The description of a fault, which is one row of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each function stores the data through a service's asyncio client. It returns a f
 the data again and raises `AssertionError` if any is missing or wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from typing import Any, Final

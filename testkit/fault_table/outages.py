@@ -1,7 +1,5 @@
 """Measurement of the time during which a repeated operation fails or is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

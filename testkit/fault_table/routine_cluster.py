@@ -1,7 +1,5 @@
 """A cluster on loopback that an operator restarts, repairs and extends as the manuals describe."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """The table of routine events. One preloaded cluster goes through all of them, under traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """One run of a workload under one fault."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

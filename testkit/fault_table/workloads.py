@@ -5,8 +5,6 @@ store's primary. All cache nodes are alike, because each is the home of some of 
 clients run concurrently, so that every node is the first one in some client's list of URLs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

@@ -4,8 +4,6 @@ Each target is a module that drives the real protocol objects over an in-memory 
 virtual time. Only `__main__` needs atheris, so the ordinary tests can run the targets too.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable
 from types import ModuleType

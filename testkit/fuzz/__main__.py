@@ -6,8 +6,6 @@ With files, this replays them. Otherwise it fuzzes, starting from the target's s
 of earlier runs in .run/fuzz/TARGET. An input that fails is written to .run/fuzz/TARGET-crash-*.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from random import Random

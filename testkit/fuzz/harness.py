@@ -1,7 +1,5 @@
 """The input format, the in-memory transport and the checks that all fuzz targets share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence

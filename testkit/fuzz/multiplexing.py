@@ -1,7 +1,5 @@
 """The fuzz target for both sides of a multiplexed connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ Coverage cannot guide the fuzzer through msgspec, which is written in C. Few of 
 mutations would therefore reach the code that uses the decoded values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

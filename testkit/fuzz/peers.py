@@ -4,8 +4,6 @@ The first piece is the handshake. For the initiator, the HTTP response precedes 
 own. A fuzzer cannot compute an HMAC, so the target replaces `_PROOF` with a valid proof.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 The `kind` of a piece is the first byte of its frame, which has the FIN bit and the opcode.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ grades that copy. For lecturers, `export` writes a new copy to .run/lab-N.zip, a
 directory of submissions or a course site's download.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import subprocess

@@ -1,7 +1,5 @@
 """The six labs, and the parts of the source that each one leaves to the student."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

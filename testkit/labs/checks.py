@@ -1,7 +1,5 @@
 """The parts from which each lab's stages are built: examples, scenarios and simulations."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

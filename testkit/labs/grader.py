@@ -1,7 +1,5 @@
 """Run a lab's stages inside its copy, and show the first failure. Its check.py calls this."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

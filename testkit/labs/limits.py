@@ -1,7 +1,5 @@
 """Limits on the running time, the memory and the output of a student's code during one check."""
 
-from __future__ import annotations
-
 import io
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The last stage of each lab: real nodes run the student's code and serve the README's requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

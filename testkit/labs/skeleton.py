@@ -1,7 +1,5 @@
 """Remove a lab's solution from the text of a real source file."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

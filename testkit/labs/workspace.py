@@ -4,8 +4,6 @@ The copy has one service, the grader and the handout. Its files are selected by 
 bytecode, unit tests, mutation tables and design pages would all reveal the solution.
 """
 
-from __future__ import annotations
-
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a narrated demonstration from the guided tour. Without a name, list the lessons."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A lesson on what coherence guarantees."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

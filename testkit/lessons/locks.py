@@ -1,7 +1,5 @@
 """Lessons on the lock state machine."""
 
-from __future__ import annotations
-
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
     Acquire,

@@ -1,7 +1,5 @@
 """Output and temporary clusters for the lessons."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import textwrap

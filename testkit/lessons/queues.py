@@ -1,7 +1,5 @@
 """Lessons on the hash ring and on at-least-once delivery."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from collections import Counter

@@ -1,7 +1,5 @@
 """Lessons on access control, auditing, encryption and replication in the secure store."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

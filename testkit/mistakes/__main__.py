@@ -1,7 +1,5 @@
 """Run generated scenarios of operators' mistakes on one service, and print those that fail."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -3,8 +3,6 @@
 An adapter should use only HTTP, commands and files, so that it also runs on a release's source.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """The clients of a scenario, and the checks of what they receive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Set
 from typing import Final

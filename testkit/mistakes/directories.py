@@ -1,7 +1,5 @@
 """The operator's file operations on the data directories of one cluster."""
 
-from __future__ import annotations
-
 import gzip
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ A scenario consists of up to three episodes. Each has one mistake, some operatio
 and possibly its correction. A mistake that is not corrected overlaps with the later episodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

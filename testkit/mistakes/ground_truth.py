@@ -16,8 +16,6 @@ The checker makes no exceptions other than these limits:
    If files were destroyed, the write may be lost, but only after that was accepted or reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import dataclass, field
 from enum import Enum, auto

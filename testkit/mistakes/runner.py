@@ -1,7 +1,5 @@
 """The execution of a scenario: its steps, the checks between them, and the recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Every sequence is valid. A step skips the nodes to which it does not apply.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final

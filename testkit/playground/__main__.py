@@ -1,7 +1,5 @@
 """Serve the playground, in which you drive the protocols by clicking in a browser."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import errno

@@ -1,7 +1,5 @@
 """List the controls of a cluster's nodes, links and messages."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Literal

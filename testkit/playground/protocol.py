@@ -1,7 +1,5 @@
 """The interface between the playground and a service's scenario runner."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

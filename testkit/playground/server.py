@@ -4,8 +4,6 @@
 last one. `POST /prepare/NAME` only plays them, so that the next request finds their session.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Play the clicked steps on a scenario runner, and list the steps that can follow them."""
 
-from __future__ import annotations
-
 import json
 import traceback
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The exit code is 1 if a check fails, and 2 if this machine cannot run the rehearsal.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The application of all checks to a running installation."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import time

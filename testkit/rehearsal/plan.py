@@ -1,7 +1,5 @@
 """The order of the steps, which depends only on the seed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Final, TypeVar

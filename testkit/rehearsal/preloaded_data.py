@@ -1,7 +1,5 @@
 """The data sets of `testkit.preload` in a rehearsal."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The whole installation, on which the steps of a rehearsal act."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

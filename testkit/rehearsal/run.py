@@ -1,7 +1,5 @@
 """One run: the installation, the steps with their checks, and the report."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

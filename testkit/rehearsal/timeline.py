@@ -1,7 +1,5 @@
 """The record of what happened in a run, which a failure prints."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 

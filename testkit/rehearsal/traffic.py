@@ -1,7 +1,5 @@
 """The shop's simulated visitors, which send a light and steady load and record what they see."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -7,8 +7,6 @@ one scenario by its name or its variable name. By default, all scenarios run.
 `--step` and `--html` visualize one seed of the first selected scenario.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -5,8 +5,6 @@ milliseconds and may be fractional. Events that are due at the same time run in 
 they were scheduled. The wall clock is never read, so a seed replays exactly.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ A passing suite proves nothing about elections if no election took place, so tes
 counters as well.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 

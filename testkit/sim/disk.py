@@ -12,8 +12,6 @@ the first lost operation is an append, it may be torn (partially written). Opera
 in order, so every prefix is a possible state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random

@@ -11,8 +11,6 @@ Throughout the run, `harness.check(name)` is called after every event that node 
 failure reports the command that replays it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

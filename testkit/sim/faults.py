@@ -5,8 +5,6 @@ restarts or resumes or the network heals, so faults can overlap. At most `max_do
 or paused at the same time, except after a power failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

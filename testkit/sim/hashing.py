@@ -5,8 +5,6 @@ therefore iterated in a different order in every run, both in the services and i
 aiohttp. One swapped pair of callbacks changes all later random delays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Iterator

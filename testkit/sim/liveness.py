@@ -3,8 +3,6 @@
 Each service implements `LivenessCheck` for its simulated cluster of real nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence

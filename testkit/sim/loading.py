@@ -3,8 +3,6 @@
 pytest runs with --import-mode=importlib, so a test cannot import a sibling module by name.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

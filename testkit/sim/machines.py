@@ -8,8 +8,6 @@ anything, and the next process starts on that copy. A power failure also removes
 was not synced (see `page_cache.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ Links are directional. The link from a to b can fail independently of the link f
 can in the process tests, where each direction has its own proxy.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

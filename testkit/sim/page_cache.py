@@ -1,7 +1,5 @@
 """The data that a simulated machine has written but not synced, and that a power failure loses."""
 
-from __future__ import annotations
-
 import os
 import struct
 from contextlib import suppress

@@ -21,8 +21,6 @@ sides see a connection that appears to use TLS. Set `Server.handshake_context` t
 each other's certificates in a real handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

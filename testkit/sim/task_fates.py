@@ -4,8 +4,6 @@ It lists the tasks of a running simulation, raises an exception in each, and obs
 A new task is found without being registered anywhere. nodekit's `system/tasks.py` has the rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping

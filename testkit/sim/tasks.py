@@ -10,8 +10,6 @@ Example:
 asyncio is not involved. `spawn()` steps each coroutine directly, in the order of the clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ control whenever it waits, uses a `Condition` or calls `pause`. The seed therefo
 its steps interleave with the event loop's, and its process can be paused or killed between them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

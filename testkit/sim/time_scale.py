@@ -4,8 +4,6 @@ Set `StreamLoop.time_scale` at any time. Its delays describe working hardware. T
 the faults of single machines and links, such as `Machine.sync_s` and `Network.delay_ms`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Real TLS handshakes for in-memory connections, whose data then travels unencrypted."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The most recent events of a run, stored unformatted so that passing runs stay fast."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable

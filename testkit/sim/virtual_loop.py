@@ -13,8 +13,6 @@ long as its computation. A run is reproducible as long as the code derives all o
 from the seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -4,8 +4,6 @@ Work is the number of function calls, including the calls of built-in functions.
 built-in call, such as a scan in SQLite, counts only once, so the benchmarks must detect those.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ through its `Host`. The world delivers no events to a crashed node, defers event
 and lets the harness check its invariants after each event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar

@@ -1,7 +1,5 @@
 """Tests for the browser plugin: error reporting and the restriction to loopback addresses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

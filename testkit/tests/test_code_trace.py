@@ -1,7 +1,5 @@
 """Tests for finding the code that decided each step of a recording."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import pdb

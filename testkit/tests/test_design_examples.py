@@ -6,8 +6,6 @@ Each DESIGN.md first explains the topics of a course with these examples. After 
 can stop here", it has the decisions that span modules, and a map of the code.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The sequence diagrams of the design pages show what the protocol code does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

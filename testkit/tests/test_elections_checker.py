@@ -1,7 +1,5 @@
 """Tests of the checker for minimum hold times and watches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the debugging exercises and the command that creates and checks them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

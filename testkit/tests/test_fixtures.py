@@ -1,7 +1,5 @@
 """Tests for the cluster fixtures, including their use from an external test suite."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

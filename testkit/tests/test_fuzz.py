@@ -1,7 +1,5 @@
 """Runs of the fuzz targets without atheris: on their seeds, and on the fuzzer's findings."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of what survives a crash of a simulated machine, and of simulated threads."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

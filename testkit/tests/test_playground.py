@@ -1,7 +1,5 @@
 """Tests for the playground's sessions, its server and its saved stories."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

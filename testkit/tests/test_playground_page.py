@@ -1,7 +1,5 @@
 """Browser tests for the playground."""
 
-from __future__ import annotations
-
 import argparse
 
 import pytest

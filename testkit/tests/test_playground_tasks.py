@@ -1,7 +1,5 @@
 """Follow each task of the playground as it is written, and check the answers to its questions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The rehearsal's checks reject violations."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

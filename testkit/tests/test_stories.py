@@ -3,8 +3,6 @@
 A story is a scripted scenario with captions, which `python -m testkit.story` plays.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

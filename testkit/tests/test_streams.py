@@ -1,7 +1,5 @@
 """Tests that aiohttp's client and server work over the in-memory network in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

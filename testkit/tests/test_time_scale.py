@@ -1,7 +1,5 @@
 """Tests of the delays that a time scale adds to simulated disks and connections."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

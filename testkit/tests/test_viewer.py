@@ -1,7 +1,5 @@
 """Browser tests for the HTML page that steps through a recording."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for the virtual event loop and its simulated processes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

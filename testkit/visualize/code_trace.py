@@ -7,8 +7,6 @@ The tracer uses `sys.settrace()`, because Python 3.11 has no `sys.monitoring`. I
 on to the trace function that it replaces, so coverage and debuggers keep working.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

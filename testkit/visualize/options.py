@@ -1,7 +1,5 @@
 """The command-line options, such as `--step` and `--html`, shared by all visualizing commands."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Render recordings as a self-contained HTML page that works offline."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from string import Template

@@ -1,7 +1,5 @@
 """The recording of a run as plain data: one frame per event and one arrow per message."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

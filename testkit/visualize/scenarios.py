@@ -6,8 +6,6 @@ which plays one scenario and returns the reason for its failure, if any. A scena
 `subject`, such as "ring", is not about the service's cluster, and is played by `show_SUBJECT.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Render a recording as a Mermaid sequence diagram."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Record a simulation. Recording does not affect the run, so a seed produces the same events."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from pathlib import Path
 from typing import Any, Protocol

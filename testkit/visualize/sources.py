@@ -1,7 +1,5 @@
 """Read the source of a traced function, and find the rows of the tables that it looks up."""
 
-from __future__ import annotations
-
 import ast
 import linecache
 import sys

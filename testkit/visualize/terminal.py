@@ -1,7 +1,5 @@
 """Show a recording in a terminal, one event and state table at a time."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Response bodies that describe the cluster's members and their copies of keys."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -4,8 +4,6 @@ They use the operations of the coherence protocol, and so inherit its guarantees
 `node/bulk_delete.py`, a shortcut for keys that are not cached.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from mesi_cache.api.service import KeyPage, Service

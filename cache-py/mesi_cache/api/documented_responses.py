@@ -8,8 +8,6 @@ The contract tests compare these schemas with the real bodies, which are built d
 * The metrics are a dictionary to which several parts of the node add their values.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 In the bodies, `state` is the MESI state (M, E, S or I) of this node's copy of the key.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Literal, assert_never
 

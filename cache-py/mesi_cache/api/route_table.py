@@ -1,7 +1,5 @@
 """The routes for clients and operators, with their descriptions for the OpenAPI document."""
 
-from __future__ import annotations
-
 from mesi_cache.api import cluster_responses, responses, schemas
 from mesi_cache.api import documented_responses as documented
 from mesi_cache.api.routes import Handlers

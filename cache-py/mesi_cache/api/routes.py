@@ -9,8 +9,6 @@ event loop for up to 400 ms. An embedded node parses such requests itself, becau
 program's executable may not be a Python interpreter.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Coroutine, Sequence

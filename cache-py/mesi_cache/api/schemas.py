@@ -1,7 +1,5 @@
 """Request schemas and their validation. Invalid input raises a 400 that names the field."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated, TypeVar

@@ -1,7 +1,5 @@
 """The types through which the HTTP handlers use the node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 

@@ -1,7 +1,5 @@
 """The methods that the blocking node and the blocking client share."""
 
-from __future__ import annotations
-
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine

@@ -4,8 +4,6 @@ The calling thread builds the key, looks for a hit, runs the function and serial
 Only the protocol of `memoize/computations.py` runs on the background event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

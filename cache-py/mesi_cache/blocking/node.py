@@ -1,7 +1,5 @@
 """The blocking embedded node, which runs on the background event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -12,8 +12,6 @@ The breaker in `memoize/` needs an event loop, and opens before a failover can c
 results that can be computed again, but here it would drop invalidations in every failover.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

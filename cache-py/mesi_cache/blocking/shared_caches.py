@@ -1,7 +1,5 @@
 """The nodes and clients that the web backends of one process share."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from mesi_cache.blocking.base import BlockingCache

@@ -1,7 +1,5 @@
 """The `doctor` command."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

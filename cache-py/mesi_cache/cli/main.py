@@ -1,7 +1,5 @@
 """The `mesi-cache` command: reads and writes, and the subcommands of every service."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """The cache's side of the `members` commands."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

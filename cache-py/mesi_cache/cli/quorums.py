@@ -1,7 +1,5 @@
 """The cache's facts for `status --safe_to_stop`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations

@@ -9,8 +9,6 @@ A write whose outcome is unknown is canceled through another node. That reveals 
 was applied, and if it was not, ensures that it never will be. Only then is it sent again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

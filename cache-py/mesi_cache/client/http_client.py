@@ -5,8 +5,6 @@ hour, so sending one with every write would fill that table at only 28 writes pe
 the much cheaper IDs of `write_ids.py` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack

@@ -7,8 +7,6 @@ cache-py/docs/reference.md states which keys are copied, how copies delay writes
 may get none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The connection on which a near cache borrows the keys of one home."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

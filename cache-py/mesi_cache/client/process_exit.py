@@ -9,8 +9,6 @@ uWSGI workers. These workers end without running it:
   `should_exit` at least 0.1 s earlier, so that attribute is polled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import signal

@@ -1,7 +1,5 @@
 """Translation between cache operations and the messages of the HTTP API."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence

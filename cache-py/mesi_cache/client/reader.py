@@ -1,7 +1,5 @@
 """A client's reads, which its near cache serves if it has one."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ further network hop. The client therefore computes homes from the member list, w
 the background. An outdated list only costs that hop.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from itertools import cycle, islice

@@ -5,8 +5,6 @@ because the nodes remember only the latest write of each. All clients of a proce
 sessions, so that a program that creates many clients does not fill the nodes' tables.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 

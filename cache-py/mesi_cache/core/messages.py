@@ -271,7 +271,7 @@ class Relay(msgspec.Struct, frozen=True, array_like=True, tag=True):
     source: str
     epoch: int  # Of `source`.
     target: str
-    message: "Message"
+    message: Message
 
 
 ToHome = GetS | GetM | InvAck | FetchAck | Put | OwnerWrite | Renew | Recalled

@@ -114,7 +114,7 @@ class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: str  # Hash of the key and the operation, used to detect reuse.
 
     @classmethod
-    def for_operation(cls, name: str, key: str, operation: Operation) -> "IdempotencyKey":
+    def for_operation(cls, name: str, key: str, operation: Operation) -> IdempotencyKey:
         """Create the idempotency key `name` for `operation` on `key`."""
         hashed: object = operation
         # Fingerprints are stored on disk. Operations that already existed in the first release must

@@ -6,8 +6,6 @@ An address that was added to the list must therefore join the cluster. An addres
 must hand over its keys, so another worker serves it until it has left.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace

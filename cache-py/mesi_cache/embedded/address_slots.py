@@ -10,8 +10,6 @@ regardless of the number of workers:
   exit. The old worker releases its port first, and its data directory within 5 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

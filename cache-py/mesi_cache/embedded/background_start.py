@@ -1,7 +1,5 @@
 """The start of an embedded member, which must not block its program while it waits for a repair."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -10,8 +10,6 @@ there. A program that forks must start the node after the fork. In a child of a 
 running node, calls raise `NotRunning`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence

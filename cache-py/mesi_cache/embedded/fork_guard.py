@@ -9,8 +9,6 @@ The two sides poll instead of sharing a lock. Under gevent, a lock that was crea
 `threading` was patched would block all greenlets of a thread, including the one that holds it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import weakref

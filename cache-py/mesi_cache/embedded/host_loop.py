@@ -5,8 +5,6 @@ forwarded to the node's loop. Calls fail immediately if that loop has ended, and
 was forked after the node had started.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.

@@ -10,8 +10,6 @@ running, so the member starts again by itself. It stays halted after any other f
 includes a directory that was moved or unmounted, because a new one would take its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -1,7 +1,5 @@
 """The cache operations of an embedded member, for coroutines and for blocking threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -6,8 +6,6 @@ would then miss all later writes, and serve outdated values if its addresses wer
 On disk, that looks the same as two programs that share a directory, so it only causes a warning.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Collection, Iterable, Sequence

@@ -20,8 +20,6 @@ arguments, and so is the same instant with two UTC offsets, because a function c
 This text is part of the cache keys, so the format must not change.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import decimal

@@ -1,7 +1,5 @@
 """The parts of a memoized function that do not depend on how the cache is reached."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

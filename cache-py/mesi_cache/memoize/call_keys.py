@@ -18,8 +18,6 @@ defaults filled in. `key=` replaces that text. Text longer than 200 bytes is rep
 BLAKE2 hash.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys

@@ -6,8 +6,6 @@ task probes the home and closes the circuit when the home responds. A key that f
 is healthy has a circuit of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

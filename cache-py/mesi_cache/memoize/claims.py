@@ -5,8 +5,6 @@ deletes the claim, and its token never returns. A run that began after the token
 therefore replace the claim with its result for as long as it finds that token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -34,8 +34,6 @@ function and nothing is cached. Callers share no computation during such an outa
 cannot determine whether it began before an invalidation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

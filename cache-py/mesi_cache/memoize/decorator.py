@@ -4,8 +4,6 @@
 receives its own copy of the result (see `results.py`). None is cached like any other result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -5,8 +5,6 @@ value, and two datetimes in different time zones are equal. It also rejects fait
 objects that compare by identity.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 from collections import deque

@@ -1,7 +1,5 @@
 """Descriptors that bind a memoized method, including its `key` and `invalidate`."""
 
-from __future__ import annotations
-
 import functools
 from types import MethodType
 from typing import Any

@@ -11,8 +11,6 @@ With `type=`, only the second form is used, with that type. Every result is deco
 with the original before it is stored. If no form preserves it, the call raises TypeError.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re

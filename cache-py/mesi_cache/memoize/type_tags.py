@@ -5,8 +5,6 @@ Each value that JSON lacks is wrapped in an object whose only key names its type
 data in the cache cannot make a reader run code.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import math

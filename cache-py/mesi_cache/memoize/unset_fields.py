@@ -4,8 +4,6 @@ A model is stored with all of its fields, so its decoded copy regards all of the
 That would change the output of `model_dump(exclude_unset=True)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 `core/replication/view.py` defines the terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from mesi_cache.api.cluster_responses import Backups, ClusterState, Member, MemberState

@@ -13,8 +13,6 @@ constant time, but every hit would have to check it, it could not cover arbitrar
 would free no storage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """The reads and writes that a node performs for HTTP clients and for an embedding program."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import repeat

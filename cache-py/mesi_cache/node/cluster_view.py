@@ -11,8 +11,6 @@ soon as all connected members have responded. A new dashboard therefore waits fo
 the cluster-wide `lines` and `nodes` events only if its `kinds` parameter lists them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from heapq import nsmallest

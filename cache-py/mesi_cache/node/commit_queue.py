@@ -3,8 +3,6 @@
 A `Step` holds the log entries, messages and client responses that the core produced for one input.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Configuration conflicts, during which a node must not serve because keys may have two homes."""
 
-from __future__ import annotations
-
 from math import inf
 
 from mesi_cache.clock import now_ms

@@ -1,7 +1,5 @@
 """The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 

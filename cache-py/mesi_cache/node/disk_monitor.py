@@ -4,8 +4,6 @@ A node measures the speed of the disk of `--data_dir` only. A hung disk that hol
 file of `--store=sqlite:PATH` causes no failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -18,8 +18,6 @@ key's backup, so after a failover, eviction follows the order of the writes.
 cache-py/docs/reference.md gives the thresholds, and the disk space that a node needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -18,8 +18,6 @@ local and takes constant time:
 * `node/commit_queue.py`: Steps are released in log order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The suppression of repeated requests for keys, while the first response is still on its way."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar

@@ -20,8 +20,6 @@ When a member shuts down, its backups take over before it exits. The others wait
 return before they create new backups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

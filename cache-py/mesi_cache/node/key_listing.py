@@ -10,8 +10,6 @@ Redis also holds keys that no member has a record of. They are listed after the 
 because a write moves from a member to Redis and never in the other direction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

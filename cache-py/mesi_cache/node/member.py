@@ -5,8 +5,6 @@ therefore leaves all process-wide state alone: signals, logging configuration, t
 and the garbage collector.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -10,8 +10,6 @@ data directory has no record of that peer. The node then waits for one lease, an
 versions above the current time in milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

@@ -9,8 +9,6 @@ no member detects the replacement, a client that is cut off can serve its old co
 that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -4,8 +4,6 @@ This module starts and stops the parts, handles the events of the peer connectio
 node's status. `client_calls.py` has the reads and writes, and `executor.py` executes the effects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Requests to other members that get one response, such as a listing of keys."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -5,8 +5,6 @@ would then destroy the only copy of a key. Each member therefore reads all of it
 member that finds damage repairs itself as usual, and the change is accepted afterward.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Logging of the state transitions of cached copies (cache lines)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

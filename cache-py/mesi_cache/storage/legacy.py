@@ -27,8 +27,6 @@ A field that a later release has added to a stored struct has a default. `tests/
 lists the formats and their fixtures.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path

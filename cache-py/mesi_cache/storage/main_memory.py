@@ -12,8 +12,6 @@ until the copy's lease expires. `--write_policy=back_unsafe` can lose acknowledg
 idempotency keys when a node is merely killed, so it is not the default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

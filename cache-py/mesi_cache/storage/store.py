@@ -9,8 +9,6 @@ A key's *last use* is the cluster time of its latest write or load, in microseco
 and copied with the key, so that the order of eviction survives restarts and handovers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

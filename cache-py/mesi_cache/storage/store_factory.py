@@ -1,7 +1,5 @@
 """The choice of the backing store from `--store`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The node's end of a connection to a client's near cache."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

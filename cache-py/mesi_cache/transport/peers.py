@@ -5,8 +5,6 @@ address is learned when it connects to this node, or when it is found at one of 
 in `--peers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import Counter

@@ -3,8 +3,6 @@
 Tags are part of the peer protocol, which is why some differ from their class names.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

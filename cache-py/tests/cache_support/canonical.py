@@ -9,8 +9,6 @@ A *machine* is the protocol state of one node. It consists of a cache, whose *li
 keys, and a directory for the keys of which the node is the *home* (the node that stores them).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The data and the clients of the tests with damaged, slow and full disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

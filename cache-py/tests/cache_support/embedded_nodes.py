@@ -1,7 +1,5 @@
 """Helpers that run embedded nodes in the test process, connected over loopback."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

@@ -12,8 +12,6 @@ acknowledged write. At the end, all keys must have a backup again, and each incr
 applied at most once.
 """
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import dataclass
 

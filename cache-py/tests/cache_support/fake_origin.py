@@ -1,7 +1,5 @@
 """An in-memory `Origin` (an external backing store) with switches for each kind of failure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from mesi_cache.storage.origin.origins import (

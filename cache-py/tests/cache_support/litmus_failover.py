@@ -1,7 +1,5 @@
 """Litmus runs on a simulated cluster with backups, in which one node fails during the run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any

@@ -8,8 +8,6 @@ only network faults. `InstrumentedRun` also records what happened in a run, so t
 that the seeds produce different orders, evictions, lost messages and expired leases.
 """
 
-from __future__ import annotations
-
 import heapq
 import zlib
 from collections import Counter

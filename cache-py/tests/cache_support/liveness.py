@@ -1,7 +1,5 @@
 """The cache's part of `testkit.sim.liveness`."""
 
-from __future__ import annotations
-
 from cache_support.simulated_servers import Servers
 from testkit.sim.liveness import LivenessCheck
 from testkit.sim.machines import Machine

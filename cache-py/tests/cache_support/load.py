@@ -1,7 +1,5 @@
 """A client workload that records a history, and the faults to inject while it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

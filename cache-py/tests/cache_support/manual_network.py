@@ -1,7 +1,5 @@
 """A cluster of protocol state machines in which the test delivers every message."""
 
-from __future__ import annotations
-
 from cache_support.step_executor import NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.machine import Machine

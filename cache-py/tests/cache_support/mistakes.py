@@ -1,7 +1,5 @@
 """The cache's adapter for `testkit.mistakes`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Set

@@ -3,8 +3,6 @@
 Run `tests/model/run.py` to explore them and print the number of states.
 """
 
-from __future__ import annotations
-
 from cache_support.model_checker import Case, FaultBudget, Idempotent, Script, ScriptOperation
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Cas, Delete, Incr, Write

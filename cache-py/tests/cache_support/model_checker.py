@@ -13,8 +13,6 @@ When a world has no moves left, the checker advances time without further faults
 every waiting client gets a response. This detects deadlocks.
 """
 
-from __future__ import annotations
-
 import copyreg
 import pickle
 from collections import deque

@@ -4,8 +4,6 @@ The faults of the cluster apply to these clients too. A client never notices a b
 only its lease protects it. Each valid copy is read after every event, and must not be stale.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -6,8 +6,6 @@ a client would serve must have the latest logged version. At the end, every writ
 `failover_model.py` covers near caches in a cluster.
 """
 
-from __future__ import annotations
-
 import pickle
 from enum import Enum
 from typing import Any

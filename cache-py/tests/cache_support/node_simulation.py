@@ -21,8 +21,6 @@ They assert exact bounds, such as the time of a failover.
 Replay a seed with `python -m cache_support.node_simulation SEED`, in the tests directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

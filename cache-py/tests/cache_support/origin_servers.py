@@ -1,7 +1,5 @@
 """Origins (external backing stores) for tests: an in-process HTTP server and a real Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers for tests that run real node processes, with a proxy on each peer connection."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections import Counter

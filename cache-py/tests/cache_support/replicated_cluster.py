@@ -4,8 +4,6 @@ By default, messages and jobs take no time and run in the order in which they we
 clock advances only when nothing else is left to do. The cluster can be copied with `pickle`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The simulation, the model checker and the litmus tests of failover all drive thi
 background tasks is a *job* that runs only when the caller calls `run_job`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster behind the scenario files: a `ManualNetwork` with crashes, cut links and backups."""
 
-from __future__ import annotations
-
 import copy
 
 import msgspec

@@ -6,8 +6,6 @@ A key's *home* is the node that stores it, and a *line* is a node's cached copy 
 *epoch* increases when it restarts or adopts a member list that moves keys.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any

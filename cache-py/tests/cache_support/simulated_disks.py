@@ -4,8 +4,6 @@
 leaves of the write log. SQLite's part is simulated by `testkit.sim.machines`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

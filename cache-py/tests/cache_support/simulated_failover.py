@@ -3,8 +3,6 @@
 The clients and the linearizability check are those of `simulated_cluster.py`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cache_support.invariants import check_cluster, check_machine

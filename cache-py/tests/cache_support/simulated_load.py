@@ -1,7 +1,5 @@
 """Applications that use the shipped client in a simulation, and the checks of their results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Hashable
 from contextlib import asynccontextmanager, suppress

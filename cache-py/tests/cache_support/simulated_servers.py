@@ -12,8 +12,6 @@ Each machine runs `server.serve`, with its HTTP server, peer links, write log an
 The run fails as soon as a node logs an error or exits with a status other than 0.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -10,8 +10,6 @@ The real node code runs unchanged, except that it uses virtual time and an in-me
         workers.run(main, seed=1)
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """A simulation of three programs with embedded nodes, their clients and random faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence

@@ -5,8 +5,6 @@ that as the modules in `node/` do, but with storage in memory. A harness subclas
 clocks, the network and the clients, and to decide when background work runs.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Real application servers that run the sites in `tests/web`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -5,8 +5,6 @@
 key of the same name, and the other two nodes were killed too. nodeA thus has outdated values.
 """
 
-from __future__ import annotations
-
 import sys
 import tarfile
 import time

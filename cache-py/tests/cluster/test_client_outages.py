@@ -1,7 +1,5 @@
 """The blocking `CacheClient`, in several threads, against real node processes that restart."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests with real processes: the walkthrough, startup, kill -9 and large request bodies."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Browser tests of the dashboard, against three real nodes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

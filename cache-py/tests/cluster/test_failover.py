@@ -4,8 +4,6 @@ Each test checks that all keys are served while its fault still holds. How long 
 asserted on the virtual clock, in `tests/sim/test_node_failover.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from functools import partial

@@ -5,8 +5,6 @@
 of the nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

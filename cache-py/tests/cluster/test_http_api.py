@@ -5,8 +5,6 @@ in state M (modified), E (exclusive) or S (shared). The home's directory reports
 (shared copies) or EM (one owner).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Moved members with real processes. `tests/members` has more cases on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Linearizability of near caches in real processes that fork, freeze, die and are cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """An outage of the backing store (an HTTP *origin*), during which all nodes are killed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

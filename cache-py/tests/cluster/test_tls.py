@@ -1,7 +1,5 @@
 """Client and peer connections over TLS."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import re

@@ -4,8 +4,6 @@ Each fixture holds a single node that was killed. The node in `value_forms.tar.x
 `VALUES`, and the one in `memoized_results.tar.xz` had memoized `RESULTS` and a `City`.
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import date
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures for the tests of embedded nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cache_support.simulated_workers import Workers

@@ -5,8 +5,6 @@ Each address is a *slot* that one worker claims. While a slot is unclaimed, anot
 stores it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

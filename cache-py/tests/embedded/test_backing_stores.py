@@ -3,8 +3,6 @@
 An *origin* is an external backing store, either an HTTP server or Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

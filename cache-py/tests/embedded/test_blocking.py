@@ -1,7 +1,5 @@
 """Tests of the blocking `CacheNode`, for programs without asyncio."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """`clear` with enough keys for a bulk deletion, on virtual time (guarantee 10)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 A key's *home* is the node that stores it. The argument `once` is an idempotency key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import gc

@@ -1,7 +1,5 @@
 """Changes of the address list that would abandon the stored keys or mix two clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of `CacheClient` and the command line, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests of the retries of `CacheClient`, against servers that return scripted responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack

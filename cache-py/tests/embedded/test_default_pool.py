@@ -1,7 +1,5 @@
 """An embedded node does not depend on its program's default thread pool."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress

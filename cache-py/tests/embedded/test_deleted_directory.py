@@ -1,7 +1,5 @@
 """Embedded nodes whose files are deleted while their program runs."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Tests of embedded nodes in several real processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Use of a node from other event loops, after its loop has ended, and after a fork."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

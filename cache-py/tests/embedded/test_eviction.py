@@ -1,7 +1,5 @@
 """The order of eviction under `--store_bytes`, with real nodes on virtual time (guarantee 9)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the examples in docs/python.md, on free ports and in a temporary directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

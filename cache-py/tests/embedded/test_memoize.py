@@ -4,8 +4,6 @@ While a node computes a result, it stores a *claim* under the result's key, whic
 callers wait. A key's *home* is the node that stores it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime as dt

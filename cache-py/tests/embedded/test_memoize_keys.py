@@ -1,7 +1,5 @@
 """Keys of memoized calls, which must be equal across processes only for equal calls."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import enum

@@ -3,8 +3,6 @@
 After a timeout, a circuit breaker opens, and calls bypass the cache until it recovers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A memoized result is a faithful copy of the original, or else the call raises TypeError."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import enum

@@ -1,7 +1,5 @@
 """Memoized functions under simulated faults never return a result older than an invalidation."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of what `memoize` stores in a real node, through the HTTP client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Near caches on real sockets and threads: arguments, blocking callers and invalid frames."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Tests that run each operation on the node, on the client and on their blocking forms."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """A TTL is a duration on embedded nodes whose wall clocks step (guarantee 12)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

@@ -4,8 +4,6 @@ Processes are killed, paused and restarted, calls are canceled, and connections 
 `SIM_SEEDS=300` to run more than the default number of seeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

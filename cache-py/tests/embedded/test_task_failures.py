@@ -1,7 +1,5 @@
 """An error in a long-lived task of an embedded node or of `memoize` is logged, and passes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

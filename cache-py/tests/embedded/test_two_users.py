@@ -1,7 +1,5 @@
 """Processes of two users that share a list of addresses and a data directory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -8,8 +8,6 @@ A key's *home* is the member that stores it. When a home's data is lost, the ver
 restart above 1,000,000, so that no version is reused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Mapping

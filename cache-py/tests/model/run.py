@@ -26,8 +26,6 @@ such as a crash of the home and its return, and a client that holds a copy in a 
 `cache_support/near_model.py` explores one home and two clients with near caches completely.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

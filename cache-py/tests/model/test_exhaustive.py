@@ -4,8 +4,6 @@ A *world* is one global state of the model. Set `MODEL_WORLDS=1000000` to explor
 much further, which takes minutes.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

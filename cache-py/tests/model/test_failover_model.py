@@ -3,8 +3,6 @@
 These tests try a sample of the schedules with one deviation. `run.py` explores all of them.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cache_support.failover_model import CASES, explore_failover

@@ -1,7 +1,5 @@
 """Model checking of near caches (guarantees 1 to 3)."""
 
-from __future__ import annotations
-
 import pytest
 
 from cache_support.failover_model import explore_failover

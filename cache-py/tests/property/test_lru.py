@@ -1,7 +1,5 @@
 """The LRU policy compared with a naive list-based model."""
 
-from __future__ import annotations
-
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 

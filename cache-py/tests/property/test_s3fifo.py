@@ -1,7 +1,5 @@
 """S3-FIFO compared with a naive reference model, and with LRU on a Zipf trace."""
 
-from __future__ import annotations
-
 import random
 from itertools import accumulate
 

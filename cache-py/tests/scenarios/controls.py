@@ -1,7 +1,5 @@
 """The playground's controls for one key of the cache. See `testkit.playground`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

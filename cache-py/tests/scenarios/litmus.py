@@ -26,8 +26,6 @@ With `--failover`, the failing node is killed, frozen or cut off, and its thread
 next node. In half of those runs, a client holds a copy in a near cache, and can fail too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -57,8 +57,6 @@ client request, and a question mark marks an optional argument.
                                               `null` is a delete.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

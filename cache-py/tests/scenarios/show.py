@@ -1,7 +1,5 @@
 """Recording of a scenario for the visualizer (`--step` and `--html`)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -5,8 +5,6 @@ A litmus test is a small concurrent program together with an outcome that must n
 (message passing).
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the scenario runner and of the race scenarios."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -11,8 +11,6 @@ acknowledged write, and that all valid member leases belong to one term. In `can
 clients cancel late writes, which must then never take effect.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cache_support.simulated_cluster import (

@@ -1,7 +1,5 @@
 """The delay of a `CacheClient` after one node has frozen, in virtual time (guarantee 8)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the `nodes` events that fill the dashboard, with real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Memoized functions that hang, are slow or fail, with several clients in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

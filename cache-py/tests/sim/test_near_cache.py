@@ -1,7 +1,5 @@
 """Near caches of the shipped client on real nodes, in virtual time (guarantees 1 to 3 and 15)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Each file is combined with each kind of damage and each order of restarts. The d
 are also combined with each member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

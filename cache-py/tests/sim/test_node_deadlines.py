@@ -1,7 +1,5 @@
 """Response and shutdown times of real nodes without backups, on virtual time (guarantee 7)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

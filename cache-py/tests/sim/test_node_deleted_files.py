@@ -1,7 +1,5 @@
 """Files that are deleted under real nodes in virtual time (guarantee 13)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clusters of real nodes in virtual time whose data directories are emptied one by one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

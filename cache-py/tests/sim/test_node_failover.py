@@ -1,7 +1,5 @@
 """Failover on real nodes, with exact bounds on virtual time (guarantees 3, 4, 8 and 11)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A broken invariant stops the node, whichever input reveals it. Each test plants one bug."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ These tests run a sample of the generated mistakes. For more, run
 `python -m testkit.mistakes cache --minutes 20`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Membership requests to real nodes, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

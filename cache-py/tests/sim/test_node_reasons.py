@@ -1,7 +1,5 @@
 """The reasons that a node gives for not serving, and their remedies, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

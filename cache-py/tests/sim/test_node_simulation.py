@@ -1,7 +1,5 @@
 """Randomized simulation of real nodes. `node_simulation.py` lists what it checks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Each fault is combined with each member and each mode of durability.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from itertools import count, product

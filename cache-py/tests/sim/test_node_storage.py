@@ -1,7 +1,5 @@
 """Durability and the limit on stored data, on real nodes in virtual time (guarantees 4 and 9)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

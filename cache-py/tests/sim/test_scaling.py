@@ -3,8 +3,6 @@
 The tests count the work of a restart, a failover, a new disk and a new member at two sizes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

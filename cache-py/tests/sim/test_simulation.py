@@ -6,8 +6,6 @@ that never reaches them proves nothing. The coverage names `line STATE EVENT` an
 `core/directory/table.py`, which define the states and events.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

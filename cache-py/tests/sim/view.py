@@ -1,7 +1,5 @@
 """Rendering of the cache's nodes and messages for the visualizer (`--step` and `--html`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of `OriginStore` with HTTP origins (external backing stores) that behave like real ones."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ Records are written as `Record(value, version, expires_ms)`, where a value of No
 key is absent. A *foreign* value is one that another application wrote to Redis.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests of `RedisOrigin` with failovers, clusters, restricted users and slow links."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Tests of the command-line flags and their error messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests of the plain-language explanations that a node logs in classroom mode."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

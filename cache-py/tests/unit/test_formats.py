@@ -22,8 +22,6 @@ store the sum of their checksums. In `near_copies.tar.xz`, a client also held co
 `lifecycle.tar.xz` adds `directory.json`, the database's ID and the time of the latest write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

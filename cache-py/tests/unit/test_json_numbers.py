@@ -1,7 +1,5 @@
 """Numbers in values must keep their original spelling on every input path."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesi_cache.api.schemas import decode_cas, decode_write, decode_write_many

@@ -1,7 +1,5 @@
 """Tests of the cache's side of the `members` commands, with scripted responses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mesi_cache.cli.members import CacheMembers

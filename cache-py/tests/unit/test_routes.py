@@ -3,8 +3,6 @@
 The server parses simple requests itself (the *fast path*) and passes all others to aiohttp.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """The reasons of `status --safe_to_stop` for members that the command cannot reach."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

@@ -4,8 +4,6 @@ One table is for *lines* (a node's cached copy of a key), and the other is for t
 at the key's *home* (the node that stores it). Each maps (state, event) to (next state, actions).
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

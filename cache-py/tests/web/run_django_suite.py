@@ -9,8 +9,6 @@ without `capacity`. The backends ignore `MAX_ENTRIES` and `CULL_FREQUENCY`, so `
 backend.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Tests of the Django backends with a real node, including unreadable values and outages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

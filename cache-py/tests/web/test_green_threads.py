@@ -1,7 +1,5 @@
 """Tests of the blocking classes in programs that gevent or eventlet has patched."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """A memoized function that hangs, in real gunicorn workers and on a real event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Near caches in the workers of real servers, which are recycled, reloaded and stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import Counter

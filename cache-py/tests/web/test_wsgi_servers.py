@@ -1,7 +1,5 @@
 """Tests of the Django and Flask-Caching backends in real gunicorn and uWSGI workers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -4,8 +4,6 @@ This module exports the asyncio client and its exceptions. `lock_manager.blockin
 names for programs without asyncio.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

@@ -28,8 +28,6 @@ client is correct in `def` dependencies and streaming responses, with these limi
   Its lock is then released by the garbage collector, as `Lock` describes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Hashable
 from types import TracebackType
 from typing import Self

@@ -4,8 +4,6 @@ An invalid setting raises `ConfigError`. The process then prints one line to std
 status 2 before it has written anything.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from copy import copy

@@ -20,8 +20,6 @@ It binds the sockets, opens the store and serves until SIGTERM or Ctrl-C. It the
 * Safety checks in production: `core/raft/safety`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Tests of the subcommands that administer a cluster, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the blocking client under gevent, eventlet, signal handlers, shutdown and forks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

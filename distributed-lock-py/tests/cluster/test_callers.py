@@ -1,7 +1,5 @@
 """Tests that locks belong to callers, whichever threads or tasks run their code."""
 
-from __future__ import annotations
-
 import asyncio
 import code
 import contextlib

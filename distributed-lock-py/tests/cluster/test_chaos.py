@@ -9,8 +9,6 @@ the sequence of faults. The timing of the clients is not reproducible, so the hi
 `chaos.jsonl` in pytest's temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

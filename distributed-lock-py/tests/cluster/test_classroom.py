@@ -1,7 +1,5 @@
 """Test that a cluster started with `--classroom` works and logs each step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

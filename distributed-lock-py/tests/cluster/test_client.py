@@ -1,7 +1,5 @@
 """Tests of `LockClient` against a real cluster, including leader failure."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import time

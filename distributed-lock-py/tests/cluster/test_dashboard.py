@@ -1,7 +1,5 @@
 """Browser tests of the dashboard, as served by a follower in a cluster that requires tokens."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any

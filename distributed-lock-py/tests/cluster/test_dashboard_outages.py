@@ -1,7 +1,5 @@
 """Browser tests of what the dashboard shows during outages and in classroom mode."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of lost, corrupt and full disks with real node processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the asyncio client on event loops that are blocked, short-lived or concurrent."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

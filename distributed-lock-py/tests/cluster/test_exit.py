@@ -1,7 +1,5 @@
 """Tests of the locks that a program still holds when it exits."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that kill real node processes, or exhaust their file descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """Tests of `X-Forward: true`, with which a follower relays a request to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

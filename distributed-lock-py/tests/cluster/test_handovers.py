@@ -1,7 +1,5 @@
 """Tests of `held` and `release` in code other than the function that has acquired the lock."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import cmd

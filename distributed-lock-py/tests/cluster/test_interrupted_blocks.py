@@ -1,7 +1,5 @@
 """Tests of `held.lost` in blocks that end while a thread may still be doing their work."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

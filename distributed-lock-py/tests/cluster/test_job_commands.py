@@ -1,7 +1,5 @@
 """End-to-end tests of `lock-manager run`, `elect` and `leader`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests of the HTTP API on a real cluster, for the cases that the walkthrough does not cover."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

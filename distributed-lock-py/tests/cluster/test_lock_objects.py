@@ -1,7 +1,5 @@
 """Tests of lock objects, decorators and elections, with both clients against a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

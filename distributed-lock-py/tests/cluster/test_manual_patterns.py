@@ -1,7 +1,5 @@
 """Run the patterns for threads and handovers in docs/python.md against a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -5,8 +5,6 @@ The nodes start from data directories in the first storage format (see
 test also covers changing the addresses of all nodes simultaneously.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Tests of explicit owners and handles, and of default owners that no compiler may change."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dis

@@ -1,7 +1,5 @@
 """Tests of the client against a scripted server that is slow or limits the request rate."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests that waiting requests end when their token is revoked."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

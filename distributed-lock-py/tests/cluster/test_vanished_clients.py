@@ -1,7 +1,5 @@
 """Tests of clients whose packets are dropped in both directions (guarantees 1 and 9)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack, closing

@@ -1,7 +1,5 @@
 """An end-to-end test of the README's walkthrough and the main endpoints on a healthy cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ Each client performs a random mix of operations, and waits for the outcome of on
 it starts the next. The clients also assert properties that a history checker cannot see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

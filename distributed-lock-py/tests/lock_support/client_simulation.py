@@ -11,8 +11,6 @@ A "block" is the body of an `async with client.locks(...)` statement. The simula
 * No lock is held or awaited at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from contextvars import Context

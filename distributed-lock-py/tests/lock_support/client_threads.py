@@ -1,7 +1,5 @@
 """The background thread of `LockClient` as a simulated process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A launcher for real lock clusters, and a test client that records a history."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

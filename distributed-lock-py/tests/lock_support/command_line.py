@@ -1,7 +1,5 @@
 """Helpers that run the `lock-manager` command as a real process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Helpers for the scenarios in which disks fail under real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable

@@ -5,8 +5,6 @@ acquire locks in an order that deadlocks. They also withdraw repeated acquires. 
 repeated until its outcome is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import count

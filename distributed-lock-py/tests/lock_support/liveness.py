@@ -1,7 +1,5 @@
 """The lock manager's part of `testkit.sim.liveness`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from lock_manager.client import LockClient

@@ -6,8 +6,6 @@ Holds, waiters, tickets and weights are defined in `core/locks/state.py`. Guaran
 docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.locks.deadlock import find_cycle
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import Lock, weight_of

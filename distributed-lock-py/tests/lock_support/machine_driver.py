@@ -1,7 +1,5 @@
 """A concise interface for driving the lock state machine in unit tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The lock manager's part of `testkit.mistakes`. Each value is a held lock below its key."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Set

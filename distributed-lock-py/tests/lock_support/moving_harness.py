@@ -6,8 +6,6 @@ configuration and the receiver's handshake. A node's flags date from its last st
 list the original addresses of the other nodes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -17,8 +17,6 @@ token reload and a restore. The scenarios with time limits in `sim/test_node_cas
 of the client use the same servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from functools import partial

@@ -7,8 +7,6 @@ usually long before a client could observe the violation.
 `check_node` checks the state of a single node. `RaftChecker` checks the whole cluster's history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from lock_manager.core.raft import (

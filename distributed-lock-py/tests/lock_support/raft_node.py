@@ -4,8 +4,6 @@ The replicated state machine is a parameter. The simulated disk holds the same d
 store, and its transactions are atomic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

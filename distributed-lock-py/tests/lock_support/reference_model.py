@@ -11,8 +11,6 @@ expires. A reservation takes the place of a hold that ended before its minimum h
 All times are in milliseconds. A `ttl` of 0 means that no lease duration is specified.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A register is the simplest state machine that exposes lost, duplicated or reorde
 stale reads. `node_simulation` runs the lock state machine, in real nodes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

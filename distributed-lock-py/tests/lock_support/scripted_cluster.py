@@ -4,8 +4,6 @@ Each core is driven as in `node/node.py`, except that writes complete instantly.
 node until it has no more effects, so everything is persisted at the end of each step.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 

@@ -1,7 +1,5 @@
 """One real cluster for all the tests in a module, which must use distinct lock names."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 

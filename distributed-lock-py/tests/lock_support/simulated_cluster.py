@@ -3,8 +3,6 @@
 Each machine runs `server.serve`, with its HTTP servers, peer links, writer thread and SQLite files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import inspect

@@ -1,7 +1,5 @@
 """A running cluster of real nodes in virtual time, with the controls that tests of clients need."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from itertools import cycle

@@ -1,7 +1,5 @@
 """Helpers for testing one core of a three-node cluster, with the test acting as its peers."""
 
-from __future__ import annotations
-
 import random
 
 from lock_manager.core.raft import (

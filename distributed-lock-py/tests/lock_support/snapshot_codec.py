@@ -1,7 +1,5 @@
 """Encoding and decoding of a whole snapshot at once. A node does both in steps."""
 
-from __future__ import annotations
-
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter
 

@@ -1,7 +1,5 @@
 """Sample data for the storage tests."""
 
-from __future__ import annotations
-
 from lock_manager.core.raft import Configuration, EntryKind, LogEntry, Member
 from lock_manager.storage import Owner
 

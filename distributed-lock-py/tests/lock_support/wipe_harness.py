@@ -6,8 +6,6 @@ during the handshake. While other faults occur, a node's disk is wiped. Either t
 the node's store, or the operator removes the node from the cluster and adds it again.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

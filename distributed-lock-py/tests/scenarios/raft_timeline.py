@@ -1,7 +1,5 @@
 """A common clock for a scripted cluster, on which timers fire and messages arrive by themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

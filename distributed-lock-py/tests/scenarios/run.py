@@ -87,8 +87,6 @@ These rules apply to every scenario:
 * A transfer immediately probes the target to find out which entries it lacks.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

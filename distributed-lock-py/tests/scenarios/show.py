@@ -1,7 +1,5 @@
 """Recording of a scenario for `--step` and `--html`. See `testkit.visualize`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -10,8 +10,6 @@ are checked after each of these steps:
     say TEXT                   Show a caption.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The log lines identify an entry as `(term, index)`.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.raft import ElectionStarted
 from lock_manager.node import explain
 from lock_manager.node.timer_trace import TimerTrace

@@ -1,7 +1,5 @@
 """Tests that all scenario files pass and that the runner reports failures."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

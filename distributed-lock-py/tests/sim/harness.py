@@ -1,7 +1,5 @@
 """The scenarios that `python -m testkit.sim lock[:NAME] --seed N` can run."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 By default, a fixed sample of each matrix runs. `DISK_MATRIX=all` runs every case.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Tests of `LockClient` against real nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import AsyncExitStack, aclosing

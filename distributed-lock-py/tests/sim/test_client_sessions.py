@@ -1,7 +1,5 @@
 """Tests of what real nodes remember of a client's requests, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Randomized simulation of `LockClient` with failing nodes and misbehaving applications."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_support.client_simulation import run_client_simulation

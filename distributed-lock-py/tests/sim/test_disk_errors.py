@@ -1,7 +1,5 @@
 """Scenarios in which a running node must distinguish damage from other problems of its files."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sqlite3

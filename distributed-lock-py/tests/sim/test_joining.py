@@ -1,7 +1,5 @@
 """Nodes with one port and `--join=ADDR`, beside nodes with two ports, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Operators' mistakes with data directories, and the tools against them, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

@@ -4,8 +4,6 @@ The harness checks that the cluster recovers. The coverage requirements confirm 
 actually occurred.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from lock_support.moving_harness import MOVING

@@ -1,7 +1,5 @@
 """Scenarios with real nodes and their default timeouts, with exact bounds on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import ExitStack

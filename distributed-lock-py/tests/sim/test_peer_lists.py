@@ -1,7 +1,5 @@
 """Nodes whose `--peers` was changed after the cluster had formed, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ Invariants are checked after every event, and histories must be linearizable. Th
 requirements confirm that the faults actually occurred.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from lock_support.register_harness import FIVE, MEMBERSHIP, RAFT

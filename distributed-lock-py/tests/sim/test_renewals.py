@@ -1,7 +1,5 @@
 """Tests of lease renewals on a slow or failing cluster, with exact bounds on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence

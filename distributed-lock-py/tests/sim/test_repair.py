@@ -1,7 +1,5 @@
 """Scenarios in which nodes lose their data, with real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A leader frees finished requests without the garbage collector, which it runs rarely."""
 
-from __future__ import annotations
-
 import gc
 from random import Random
 

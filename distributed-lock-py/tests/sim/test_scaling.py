@@ -1,7 +1,5 @@
 """Ten times the data may cost a routine event at most twelve times the work."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of which requests share a log entry under contention, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Starts, failovers and restarts of real nodes on slow disks and networks."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

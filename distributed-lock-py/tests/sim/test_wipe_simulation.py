@@ -4,8 +4,6 @@ The harness checks the guarantee. The coverage requirements confirm that the fau
 occurred.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from lock_support.wipe_harness import EMPTIED, WIPE

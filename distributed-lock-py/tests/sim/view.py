@@ -1,7 +1,5 @@
 """Display of Raft nodes and messages for `--step` and `--html`. See `testkit.visualize`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lock_manager.core.raft import AppendEntries, AppendReply, RaftCore, RequestVote, VoteReply

@@ -1,7 +1,5 @@
 """Tests of how `lock-manager run` acquires its lock and reports failures."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

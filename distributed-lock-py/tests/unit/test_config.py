@@ -1,7 +1,5 @@
 """Tests of command-line parsing and configuration errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.config import Address, ConfigError, parse

@@ -1,7 +1,5 @@
 """Progress as lines on stderr, which suit both a terminal and the log of a script."""
 
-from __future__ import annotations
-
 import math
 from time import monotonic
 

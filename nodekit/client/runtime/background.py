@@ -9,8 +9,6 @@ with the loop. That rules out `concurrent.futures.Future` and `threading.Event`,
 locks can stay acquired after such an exception.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import atexit

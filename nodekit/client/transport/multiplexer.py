@@ -1,7 +1,5 @@
 """The multiplexed connections of one event loop to one node, and when to open another."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

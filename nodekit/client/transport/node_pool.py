@@ -10,8 +10,6 @@ cluster's capacity while that queue drains. A node's limit on ordinary calls the
 the ratio of its queue to the longest one, which makes the waits about equal at all nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

@@ -8,8 +8,6 @@ The result is only a hint. A directory that was moved to another disk is a copy 
 and a snapshot of a whole file system keeps the identity. Only the peers can prove a rollback.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -7,8 +7,6 @@ A path is compared with the open file's current status, because an inode number 
 and exFAT under macOS, it changes whenever an empty file is written or a file is emptied.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -4,8 +4,6 @@ Python's `open` and `read` use the C runtime, which maps both a CRC error and a 
 to EACCES, and sets no `winerror`.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -10,8 +10,6 @@ A message ID names no queue, so an ack carries the patterns to the leader. So do
 because each dead letter names its own source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import wraps

@@ -9,8 +9,6 @@ message about as much. RabbitMQ does not confirm acks, so its consumers transfer
 per system call. A consumer of this queue gets the same benefit by not waiting for each response.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

@@ -19,8 +19,6 @@ have to stop acks or keep acked bodies, and delivery is at least once anyway. A 
 transfers of topics, with each record's number as its position.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Annotated, Any, Final

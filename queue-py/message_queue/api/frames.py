@@ -5,8 +5,6 @@ that the client chooses. The response is `{"cid", "status", "body"}`, with the s
 as over HTTP. An item without a `cid` gets a response only if it fails, with `"cid":null`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Final, final
 

@@ -5,8 +5,6 @@ produce before it, and never interrupts the leader in the middle of a step. `HEA
 405, because it would lease a message that the client never receives.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from functools import lru_cache, partial

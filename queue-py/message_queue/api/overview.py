@@ -8,8 +8,6 @@ Rates are computed from the difference between two requests, so a node keeps no 
 while no client is polling.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from heapq import nlargest, nsmallest

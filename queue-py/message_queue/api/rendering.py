@@ -4,8 +4,6 @@ The JSON is assembled from byte strings, because bodies and headers are already 
 delivered byte for byte.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache

@@ -4,8 +4,6 @@ The actual bodies are rendered by `rendering.py` or by the queue's owner. `tests
 checks the responses of a running cluster against these schemas.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct

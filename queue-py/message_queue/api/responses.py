@@ -5,8 +5,6 @@ some of these statuses and bodies, so they are part of the peer protocol as well
 `rendering.py` renders the messages of a delivery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, assert_never

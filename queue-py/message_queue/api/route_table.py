@@ -1,7 +1,5 @@
 """The definitions of the routes for messages, queues and the ring, with their documentation."""
 
-from __future__ import annotations
-
 from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.handlers import Handlers
 from message_queue.api.response_schemas import (

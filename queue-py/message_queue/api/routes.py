@@ -1,7 +1,5 @@
 """The assembly of the node's HTTP API from its routes and their handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from message_queue import __version__

@@ -3,8 +3,6 @@
 Invalid input results in a 400 response that names the offending field.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ Each queue belongs to a partition. One node, the partition's *leader*, runs all 
 `poll` and `produce_leading` serve both the native API and SQS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Schemas of `GET /status` and `GET /metrics`, used only to generate `/openapi.json`."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from message_queue.vendor.nodekit.lifecycle.facts import DirectoryStatus

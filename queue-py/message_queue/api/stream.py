@@ -19,8 +19,6 @@ A subscription is a repeated long poll, so no state has to move when a leader ch
 deliveries may wait for `MAX_DELIVERY_DEFER_S` to share a frame (compare RFC 1122, §4.2.3.3).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

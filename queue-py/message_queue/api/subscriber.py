@@ -1,7 +1,5 @@
 """The server's state for one subscription on `/stream`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """The HTTP routes that manage topics and publish to them."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -13,8 +13,6 @@ Frames are unmasked by the C extension of the `websockets` package.
 request. Extensions are not supported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

@@ -3,8 +3,6 @@
 Each function imports the record types itself, so that the other subcommands do not load them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -8,8 +8,6 @@ Release 0.6.0 rejects a record whose `origin` has a `nack_reason`, but ignores u
 last line. The reasons are therefore stored there, with a hash of their own.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 from collections.abc import Iterator

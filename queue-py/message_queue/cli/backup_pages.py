@@ -5,8 +5,6 @@ the queue. Pending copies are therefore held back until the last page. By then, 
 which each queue's own records cover the topic is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import IO
 

@@ -1,7 +1,5 @@
 """The destinations of a backup and the sources of a restore: files, pipes and standard streams."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

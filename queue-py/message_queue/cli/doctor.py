@@ -1,7 +1,5 @@
 """The `doctor` subcommand, which works on the data directory of a stopped node."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Incremental reading of lines from standard input."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

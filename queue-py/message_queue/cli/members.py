@@ -1,7 +1,5 @@
 """The queue's side of the `members` commands, and the subcommands `join` and `leave`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The `message-queue` command group, and the helpers that its subcommands share."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

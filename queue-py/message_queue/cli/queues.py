@@ -1,7 +1,5 @@
 """The subcommands that list, create, configure, inspect and remove queues."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The queue's requirements for `status --safe_to_stop`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The subcommands that consume messages: `receive` and `work`."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The subcommands that send messages: `send` and `publish`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from functools import cache, partial

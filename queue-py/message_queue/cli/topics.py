@@ -1,7 +1,5 @@
 """The subcommands that manage topics and their subscriptions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -4,8 +4,6 @@ A node stores a batch as a whole or not at all, and spends about half as much CP
 its messages as on a separate request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final

@@ -4,8 +4,6 @@ A connection checks all its deadlines with one periodic timer, which therefore a
 stalls for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -9,8 +9,6 @@ An interruption does not count as an attempt until the message has had `MAX_UNCO
 so a job that always hangs or exits still becomes a dead letter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import signal

@@ -16,8 +16,6 @@ close to its deadline. If the rejections show that the queue has accepted no mes
 seconds, there is nothing to compete for, and the pauses are longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

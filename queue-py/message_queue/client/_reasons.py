@@ -1,7 +1,5 @@
 """The reasons that the client sends with a nack."""
 
-from __future__ import annotations
-
 import traceback
 from functools import lru_cache
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """The delay before a failed message is retried, and the warning about retries that are too fast."""
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from typing import Final

@@ -11,8 +11,6 @@ these rules:
 Only the main thread can change a signal's handler, so other threads leave it as it is.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

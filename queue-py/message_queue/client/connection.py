@@ -16,8 +16,6 @@ A route changes its link in two ways:
 A late link is given up only when another one is responsive, so a slow cluster causes no failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -13,8 +13,6 @@ were delayed in the network, or stayed unread while the event loop was blocked, 
 their leases before it starts them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

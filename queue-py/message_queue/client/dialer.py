@@ -11,8 +11,6 @@ A load balancer's URL leads to several nodes. If none of its links can serve the
 dialed again, and the client keeps one link to each node that it reaches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -10,8 +10,6 @@ ones would send many small frames. While a frame with several requests is in fli
 therefore linger too, and all links then send together. A slow node does not delay the other links.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ An *item* is one JSON object, such as a request or a response. A response is mat
 by a correlation ID, `cid`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -16,8 +16,6 @@ application's event loop:
   receive the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

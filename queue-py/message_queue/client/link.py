@@ -13,8 +13,6 @@ therefore contains the time at which it was sent, and the pong returns it. The n
 later deliveries after that time, so the client counts their leases from it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """`Message`, the application's view of a delivered message."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from decimal import InvalidOperation

@@ -1,7 +1,5 @@
 """`QueueClient`, the asyncio client for producing and consuming messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The conversion of a client's arguments into the fields of a request."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Any

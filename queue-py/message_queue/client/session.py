@@ -1,7 +1,5 @@
 """The state of an open client, which its subscriptions and messages share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -8,8 +8,6 @@ before it subscribes on the next link. Their messages are then delivered again i
 and without counting an attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -7,8 +7,6 @@ An application that has not imported OpenTelemetry has no spans. This module the
 the package first, and costs such an application one dictionary lookup per call.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache, partial

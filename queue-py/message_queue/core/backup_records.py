@@ -5,8 +5,6 @@ that a delay ends at the same moment after a restore. Bodies and headers are str
 JSON, because they must be restored byte for byte and may contain line breaks.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """The conditions of a filter (see `topic_filter`), each of which tests a single value."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -18,8 +18,6 @@ LSN is sent and stored as a byte string.
 SQS clients see the same information in the form of a UUID (see `message_uuid`).
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence

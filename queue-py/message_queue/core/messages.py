@@ -32,8 +32,6 @@ faulty or compromised peer must not be able to corrupt this node or make it allo
 memory.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Sequence

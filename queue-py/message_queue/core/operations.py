@@ -6,8 +6,6 @@ body for the client, so a forwarding node does not parse or build anything. The 
 outside the core, in `api/responses.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal, final
 

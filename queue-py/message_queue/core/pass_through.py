@@ -23,8 +23,6 @@ A field that affects the delivery, such as a priority, goes into the lists of `c
 `core/delivery/message.py` instead, and into `build_meta` and `build_entry` there.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Any, Final, final
 

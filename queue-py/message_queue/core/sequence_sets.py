@@ -8,8 +8,6 @@ would be smaller while consumers ack in order, but they fragment and need a sear
 Python set would take 60 bytes per LSN.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -16,8 +16,6 @@ nested, so its conditions always need the list:
 The key `customer.country` addresses the same field, and also a field with that exact name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from functools import cached_property
 from itertools import accumulate

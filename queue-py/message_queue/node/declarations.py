@@ -4,8 +4,6 @@ Applying the file never removes anything, so every node can apply it at every st
 queue-py/docs/reference.md lists the file's keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

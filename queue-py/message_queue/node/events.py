@@ -1,7 +1,5 @@
 """Reporting of the replication core's events in the log, on `/events` and in the metrics."""
 
-from __future__ import annotations
-
 import logging
 
 from message_queue.core.replication import CoreEvent

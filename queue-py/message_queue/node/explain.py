@@ -3,8 +3,6 @@
 Classroom mode (`--classroom`) slows a cluster down, so that students can follow it in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from message_queue.core.delivery.message import Verdict

@@ -14,8 +14,6 @@ one. `tests/queue_support/replication_invariants.py` has the costlier checks. Th
 * `Store.persist`, which halts the log itself: Batches reach the log in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Concatenate, ParamSpec
 

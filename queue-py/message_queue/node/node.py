@@ -16,8 +16,6 @@ are then proposed together (see `partition/batching.py`).
 A *position* is the number that identifies a node in the *ring*, the list of cluster members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

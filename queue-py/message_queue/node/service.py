@@ -4,8 +4,6 @@ Single operations go straight to the router. This module adds the requests that 
 operations, and the node's reports about itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

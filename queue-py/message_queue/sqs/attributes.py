@@ -4,8 +4,6 @@ The visibility timeout, the retention period and the redrive policy map to nativ
 other attributes and the tags are stored unchanged in the `sqs` setting.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 A batch has up to ten entries with distinct IDs. Each entry succeeds or fails independently.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """The entry point of SQS and SNS requests, which decodes, authorizes and dispatches them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Errors with the same names and codes as in SQS, so that SDKs raise the usual exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ SQS clients address a queue in several ways, may send an action with GET, and ex
 their own format, including the errors of the HTTP layer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

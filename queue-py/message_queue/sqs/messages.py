@@ -8,8 +8,6 @@ header records its type. The names of such internal headers begin with `AWS.`, a
 reserves, so they cannot collide with an application's attributes.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Iterable, Mapping

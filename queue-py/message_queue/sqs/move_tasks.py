@@ -5,8 +5,6 @@ in the dead-letter queue's settings, so any node can list or cancel it. If its n
 is reported as failed and can be started again. Messages that were already moved stay moved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from base64 import urlsafe_b64decode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """The division of a listing into pages, for the `NextToken` parameter of SQS and SNS."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ warning in the log. An audit must not conclude that messages are encrypted or si
 for encryption and signatures are therefore stored under `IGNORED_PREFIX`, and are not reported.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final

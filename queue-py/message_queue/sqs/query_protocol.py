@@ -3,8 +3,6 @@
 It carries the same data as the JSON protocol, so this module only converts the representation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from html import escape

@@ -3,8 +3,6 @@
 A queue's *owner* is the node that leads its partition, and therefore has its current settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The SQS actions that create, list, describe, configure, tag, purge and delete queues."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from time import time
 from typing import Any, Final

@@ -4,8 +4,6 @@ A receipt handle consists of the message ID, the native receipt, and a checksum 
 It therefore identifies exactly one delivery, and is valid only at its own queue's URL.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial

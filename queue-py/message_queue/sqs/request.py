@@ -1,7 +1,5 @@
 """The request object that SQS handlers use to respond, regardless of the protocol."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Coroutine

@@ -3,8 +3,6 @@
 Unknown fields are ignored, because newer SDKs may add some.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

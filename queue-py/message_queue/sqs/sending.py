@@ -1,7 +1,5 @@
 """`SendMessage` and `SendMessageBatch`, which respond once a majority has stored the messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ The signing key is derived from the secret key itself, so a hash of the secret c
 signature. Unlike bearer tokens, secret keys are therefore stored in the file in plain text.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from functools import lru_cache

@@ -18,8 +18,6 @@ is idle or the disk is full. That bounds the rewriting, and keeps a large log at
 live data at most. The `Moved` records that hold the copies change only the index.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Locking the data directory and checking that it belongs to this node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -14,8 +14,6 @@ On a disk of less than about 100 MB, one batch can exceed the space that a follo
 it counts as full. If no follower can store the batch, its partition waits for free space.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from concurrent.futures import Executor

@@ -15,8 +15,6 @@ Treating every bad last frame as damage would need no such record, but a power f
 cluster would then stop every node from voting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -18,8 +18,6 @@ The index also counts the live bytes of each segment, which determines when comp
 deletes it.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left, bisect_right

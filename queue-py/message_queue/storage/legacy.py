@@ -28,8 +28,6 @@ stay with the code that uses them:
 * `peer_log_ends.json`, in 0.3.0 and 0.4.0: the file is ignored.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -26,8 +26,6 @@ The node halts after a second failure in a row, or after any failure if records 
 they are synced (`--fsync interval`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -8,8 +8,6 @@ A put stores one message as a body and a meta (its other fields), and is identif
 sequence number (LSN). A run consists of consecutive puts that share a meta.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator

@@ -20,8 +20,6 @@ Trusting the snapshot without checking the segments could report an ack as store
 record is corrupt. Withdrawals are durable before the node takes part in replication.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

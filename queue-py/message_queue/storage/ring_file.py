@@ -1,7 +1,5 @@
 """The file `ring.json`, which holds the latest ring that a node knows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

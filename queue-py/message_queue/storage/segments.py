@@ -20,8 +20,6 @@ Segments are not preallocated with zeros. That would make syncs faster, but afte
 the resulting holes would be indistinguishable from corruption.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import logging
 import os

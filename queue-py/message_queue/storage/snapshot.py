@@ -18,8 +18,6 @@ withdraws the records that are in the snapshot but not in the log.
 A damaged snapshot is ignored, which only makes startup slower.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Iterator

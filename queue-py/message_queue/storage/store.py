@@ -6,8 +6,6 @@ it is read back by its log sequence number (LSN). Compaction reclaims the space 
 the background.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from array import array

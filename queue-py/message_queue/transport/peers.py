@@ -8,8 +8,6 @@ All messages that one step of the core sends to a peer leave as one frame, in th
 iteration. Forwarded operations, which arrive one at a time, leave when the current step ends.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Tests of `--advertise_addr`, for nodes behind NAT or published ports."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of `message-queue backup` and `restore` against real clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests of the blocking client under gevent and eventlet, signal handlers, forks and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

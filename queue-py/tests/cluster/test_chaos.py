@@ -8,8 +8,6 @@ the faults, but their interleaving with the clients is not deterministic. A fail
 as `chaos.jsonl` in pytest's temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

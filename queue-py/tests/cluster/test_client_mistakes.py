@@ -1,7 +1,5 @@
 """Tests of how `QueueClient` reports wrong arguments and wrong servers."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

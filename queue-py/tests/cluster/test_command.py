@@ -1,7 +1,5 @@
 """Tests of the `message-queue` command and of `--queues_file`, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

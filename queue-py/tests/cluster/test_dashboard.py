@@ -1,7 +1,5 @@
 """Browser tests of the dashboard, which shows the whole cluster from any node."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Browser tests of the dashboard's topics, and of what it shows during an outage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

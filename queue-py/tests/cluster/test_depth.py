@@ -1,7 +1,5 @@
 """Tests of deep queues and large redrives across restarts and failovers, on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

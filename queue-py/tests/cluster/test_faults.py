@@ -1,7 +1,5 @@
 """A test of SIGTERM with real processes. `sim/test_server_faults.py` covers the other faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -15,8 +15,6 @@ log and the snapshot also store a node's clocks, so that downtime counts. That f
 or TTLs, because they would expire as it ages.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ It must reject new messages, accept acks, and recover when they have freed space
 `tests/sim/test_impaired_disks.py` covers clusters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

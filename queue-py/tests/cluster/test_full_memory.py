@@ -3,8 +3,6 @@
 The owner must reject only new messages, and recover when the stored messages are acked.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 See `test_walkthrough.py` for end-to-end flows and `test_server_faults.py` for failures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

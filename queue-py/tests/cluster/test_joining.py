@@ -5,8 +5,6 @@ The ring is the versioned list of members. It determines which node owns (leads)
 join or leave takes two versions: one when it starts and one when it finishes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """A member is recognized at its new address, although the committed ring has its old one."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

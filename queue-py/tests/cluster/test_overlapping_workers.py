@@ -1,7 +1,5 @@
 """Tests of worker processes with `overlap_acks`, on this release's nodes and the last one's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of `QueueClient` against real nodes, including lost leases and node failures."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

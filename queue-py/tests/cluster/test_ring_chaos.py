@@ -10,8 +10,6 @@ The test runs only if `SOAK` is set, for that many minutes. `CHAOS_SEED` selects
 `SOAK`, the simulation tests cover ring changes under faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """A test that a slowly starting node reports its state and can be stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

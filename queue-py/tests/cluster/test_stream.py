@@ -4,8 +4,6 @@ A frame carries one or more items, each of which is a request. The response to a
 `cid` (correlation ID). Credit is the number of further messages that a subscriber accepts.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 One node imitates a future release, which checks that peer messages are forward compatible.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A stateful property test that compares `PartitionQueues` with a simple list-based model."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from dataclasses import dataclass, field

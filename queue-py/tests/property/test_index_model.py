@@ -4,8 +4,6 @@ The index tests use partition 7. A put is a stored record, identified by its log
 (LSN). Its meta holds the fields other than the body, and its locator is its position on disk.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from array import array

@@ -3,8 +3,6 @@
 A put is a log entry that stores one message. A run stores consecutive messages in a single entry.
 """
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

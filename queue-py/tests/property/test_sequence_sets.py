@@ -4,8 +4,6 @@ An LSN (log sequence number) is a pair (epoch, seq), and a span is an inclusive 
 (epoch, first, last).
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A TCP load balancer that sends each connection to the first node that is ready."""
 
-from __future__ import annotations
-
 import select
 import socket
 import socketserver

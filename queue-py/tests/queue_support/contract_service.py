@@ -1,7 +1,5 @@
 """The description of the queue that testkit's shared contract checks need."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from testkit import contract

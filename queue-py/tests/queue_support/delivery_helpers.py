@@ -1,7 +1,5 @@
 """Shortcuts for tests of the delivery machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from message_queue.core.delivery.backlog import Backlog, IndexChunk, WaitingBatches

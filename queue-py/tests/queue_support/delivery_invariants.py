@@ -1,7 +1,5 @@
 """Invariants of the delivery state, which tests and simulations check after each step."""
 
-from __future__ import annotations
-
 from message_queue.core.delivery.message import State
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_state import QueueState

@@ -1,7 +1,5 @@
 """A fake node behind the real HTTP server, and raw connections to that server."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """HTTP request helpers that fail the test if no response arrives."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

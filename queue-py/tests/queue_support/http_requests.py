@@ -1,7 +1,5 @@
 """Raw HTTP requests for testing the API against `FakeNode`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """A node with unreachable peers, for tests that replace its core and its peer connections."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

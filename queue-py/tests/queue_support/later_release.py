@@ -3,8 +3,6 @@
 The node supports one newer protocol version, and adds an unknown field to every peer message.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clusters of real queue nodes, and clients that record a history for the checker."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

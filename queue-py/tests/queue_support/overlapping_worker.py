@@ -11,8 +11,6 @@ Before a crash, the last job before the pause waits for its ack. The prefetch bu
 and no ack is unconfirmed, so the final jobs need no node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

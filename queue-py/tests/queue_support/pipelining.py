@@ -1,7 +1,5 @@
 """A raw HTTP client that pipelines requests on one connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A harness and record builders for testing the store without a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

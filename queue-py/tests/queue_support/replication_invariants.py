@@ -5,8 +5,6 @@ records everything that was ever committed, including records that the nodes hav
 and checks each new leader against that history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Helpers for clusters whose membership changes: three initial nodes, plus spare ones."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Partition leaders with a real disk but without replication."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager

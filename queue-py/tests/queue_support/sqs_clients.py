@@ -1,7 +1,5 @@
 """Real nodes, and boto3 clients that are configured to contact only those nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A minimal `/stream` client that sorts the incoming items by kind."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import TracebackType

@@ -1,7 +1,5 @@
 """The playground's controls for one partition of the queue. See `testkit.playground`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

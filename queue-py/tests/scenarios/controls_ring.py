@@ -1,7 +1,5 @@
 """The playground's controls for the hash ring. See `testkit.playground`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -76,8 +76,6 @@ The `expect` step takes an object with the expected values of any of these keys:
 * `in_flight`: The number of frames on each link, such as `{"0>1": 2}`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Sequence

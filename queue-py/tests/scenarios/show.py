@@ -1,7 +1,5 @@
 """Recording of a scenario for `--step` and `--html` (testkit/visualize)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path

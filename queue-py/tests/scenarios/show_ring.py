@@ -10,8 +10,6 @@ names of the `queues` to show. It has these steps:
     say TEXT              Show a caption.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Simulations of a backup during which messages and a topic's pending copies move."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from itertools import count
 from pathlib import Path

@@ -3,8 +3,6 @@
 A delivery is a group of messages that the server sends together, with one receipt for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Simulations of the order of concurrent calls, through full queues and rejections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of `QueueClient` on a network that silently drops packets, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Simulations of a client whose own event loop is blocked, or whose `close` is canceled."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

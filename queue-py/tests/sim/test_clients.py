@@ -6,8 +6,6 @@ consumer ends, and even if its handler blocks the event loop.
 `world.counts` returns the number of (ready, in flight, dead-lettered) messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -1,7 +1,5 @@
 """Simulations of publishes whose filters take many slices to match."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import count

@@ -4,8 +4,6 @@ The last messages and acks are stored only on the damaged node and on one intact
 that overlooks its damage can elect a leader without them. `DISK_MATRIX=all` runs every case.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for a node's reports about its data directory, and the operator's tools."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

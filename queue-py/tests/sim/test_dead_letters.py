@@ -1,7 +1,5 @@
 """Simulations of the reasons of dead letters, and of redriving or removing single ones."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

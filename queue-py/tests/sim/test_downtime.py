@@ -1,7 +1,5 @@
 """Tests that downtime counts toward delays, TTLs and retention, but not the dedupe window."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of workers whose jobs fail, or whose messages an operator removes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The work of a failover at two sizes of the backlog, and the memory that it leaves."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Simulations of partitions that have had so many elections that their LSNs exceed 64 bits."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Hung, slow and full disks under unmodified servers, with exact limits on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

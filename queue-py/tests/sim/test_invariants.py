@@ -1,7 +1,5 @@
 """Tests that a violated invariant stops only the affected node, wherever it is detected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

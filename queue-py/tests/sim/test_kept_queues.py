@@ -1,7 +1,5 @@
 """Simulations of the queues that subscriptions and redrive policies refer to."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Simulations of moves into queues that have little room or that the caller may not use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulations of the log lines about expired leases."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Simulations of the limits whose refusals do not pass through the shared HTTP server's logging."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

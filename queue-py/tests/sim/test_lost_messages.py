@@ -1,7 +1,5 @@
 """Tests of when `Message.lost` is true, and of what a job's end then does, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 

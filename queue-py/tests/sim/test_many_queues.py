@@ -1,7 +1,5 @@
 """Simulations of one client that uses many queues."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Simulations of a node whose memory for messages is full."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

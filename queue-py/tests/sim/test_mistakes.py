@@ -1,7 +1,5 @@
 """Operators' mistakes with data directories, as generated and as scripted scenarios."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulations of late acks, dead letters, and message IDs after a restore."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

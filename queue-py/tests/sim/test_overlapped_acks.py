@@ -1,7 +1,5 @@
 """Tests of `consume(overlap_acks=True)` against real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

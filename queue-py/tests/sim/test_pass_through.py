@@ -1,7 +1,5 @@
 """Tests that every field of `PassThrough` stays with its message on every path."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

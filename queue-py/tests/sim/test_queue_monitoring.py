@@ -1,7 +1,5 @@
 """Tests for monitoring: per-queue metrics, queue listings, trace contexts and error details."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from urllib.parse import quote

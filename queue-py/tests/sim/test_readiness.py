@@ -1,7 +1,5 @@
 """Simulations of `/readyz` on a node that has missed writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

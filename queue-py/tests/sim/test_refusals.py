@@ -1,7 +1,5 @@
 """Tests that a node with wrong flags names the true reason, and that its advice works."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -5,8 +5,6 @@ exercises the paths that it is meant to test. In the names of the coverage count
 partition's leader.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from queue_support.sim.delivery import DELIVERY

@@ -1,7 +1,5 @@
 """Check the request paths in the docstring of `message_queue.api` against a simulated cluster."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Simulations of what clients see while the nodes restart one after another."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

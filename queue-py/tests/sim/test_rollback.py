@@ -1,7 +1,5 @@
 """Simulations of a node that is started on an older copy of its data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

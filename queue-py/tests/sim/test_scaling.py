@@ -1,7 +1,5 @@
 """Simulations of routine events on a cluster that has data and traffic."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Scripted faults of unmodified servers, with exact limits on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from itertools import count

@@ -4,8 +4,6 @@
 ring, and odd seeds lose disks.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

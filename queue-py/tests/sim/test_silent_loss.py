@@ -1,7 +1,5 @@
 """Simulations of networks that drop packets without closing any connection."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

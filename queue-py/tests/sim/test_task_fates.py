@@ -1,7 +1,5 @@
 """An unexpected exception in each long-lived task of a real node and of the client."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from pathlib import Path
 

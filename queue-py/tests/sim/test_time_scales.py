@@ -1,7 +1,5 @@
 """Starts, failovers and restarts of real nodes on slow disks and networks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulations of the rules that a queue applies to a topic's copies, and of dropped messages."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 from itertools import count

@@ -1,7 +1,5 @@
 """Scripted simulations of topics. `test_servers.py` covers them under random faults."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import count

@@ -1,7 +1,5 @@
 """Rendering of the queue's nodes and messages for `--step` and `--html` (testkit/visualize)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from message_queue.core.messages import (

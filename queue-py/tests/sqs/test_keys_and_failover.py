@@ -1,7 +1,5 @@
 """Tests of SQS signature verification and failover, on three real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests that a long poll ends when its token loses access, through any API."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

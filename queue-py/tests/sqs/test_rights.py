@@ -1,7 +1,5 @@
 """Tests of what each right of a token permits, through every API."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

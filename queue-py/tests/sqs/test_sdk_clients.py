@@ -6,8 +6,6 @@ start three nodes, set `SQS_HOST` and `SQS_PORT`, and run `t/integration/test_sq
 emulator returns for a repeated delete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

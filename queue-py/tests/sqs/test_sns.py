@@ -14,8 +14,6 @@ describes, and run `test_publishing.py`, `test_publish_batch.py`, `test_subscrip
   invalid batch ID is accepted.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

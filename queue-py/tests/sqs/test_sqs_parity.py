@@ -26,8 +26,6 @@ These tests of moto fail. Their names are given without the prefix `test_`.
   passes only in some runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a queue's own rules apply, however its messages and settings reach it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

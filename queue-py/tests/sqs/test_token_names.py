@@ -1,7 +1,5 @@
 """Tests that a token with name patterns reaches no other queue or topic, through any API."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

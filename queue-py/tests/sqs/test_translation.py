@@ -1,7 +1,5 @@
 """Unit tests of SQS digests, message conversion, signatures and form parsing."""
 
-from __future__ import annotations
-
 from time import time
 from typing import Any
 

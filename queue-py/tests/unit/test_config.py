@@ -1,7 +1,5 @@
 """Tests of the combinations of `--peers` and `--join`."""
 
-from __future__ import annotations
-
 import pytest
 
 from message_queue.config import parse

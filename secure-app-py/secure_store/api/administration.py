@@ -1,7 +1,5 @@
 """Handlers for policies, the audit log, promotion and key rotation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

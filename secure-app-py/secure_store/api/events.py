@@ -6,8 +6,6 @@ are sent only if they are requested. See `node/dashboard_feed.py`.
 A stream ends as soon as its token is revoked or expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from secure_store.core.access.tokens import Principal

@@ -1,7 +1,5 @@
 """The route table, and the handlers for status, health, metrics and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import nullcontext
 

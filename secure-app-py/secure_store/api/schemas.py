@@ -1,7 +1,5 @@
 """Request schemas, and decoding that turns invalid input into a 400 that names the field."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The node as the HTTP handlers see it, and the responses and errors that they share with it."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import TYPE_CHECKING, TypeAlias
 

@@ -3,8 +3,6 @@
 The client commands also import this module, so it imports the node's modules only in functions.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -9,8 +9,6 @@ which any user can read, because applications mount that directory under their o
 run keeps the files that are still valid, and completes the work of an interrupted run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -5,8 +5,6 @@ if access is denied. `token revoke` and `key rotate` exit with 3 if the change h
 everywhere yet. `audit verify` has its own exit codes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Scripts rely on the admin commands' flag spellings (`parsing.py`) and exit codes
 which follow a node's conventions. The client commands follow those of the other services' commands.
 """
 
-from __future__ import annotations
-
 import sys
 from pkgutil import resolve_name
 from typing import Any

@@ -1,7 +1,5 @@
 """Click classes and helpers that the admin commands share."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import functools

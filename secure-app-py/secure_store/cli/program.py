@@ -1,7 +1,5 @@
 """The command group of the `secure-store` executable, and what its client commands share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ The token comes from a file, standard input or the environment. It is never an a
 arguments are visible to other processes and remain in the shell's history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

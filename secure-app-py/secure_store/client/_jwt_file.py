@@ -1,7 +1,5 @@
 """Reading the file that contains a JWT."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -10,8 +10,6 @@ The rules are:
   since the key's first use, the call raises `Unauthenticated` instead of applying the write again.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -8,8 +8,6 @@ A node sends the position immediately, because a disconnect before the first eve
 lose changes. Reads and writes of keys wait for that position, so no response has to carry one.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import AsyncGenerator, Callable

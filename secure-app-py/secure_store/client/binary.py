@@ -1,7 +1,5 @@
 """Binary values. Every value is JSON, so bytes are stored as the object `{"$base64": "..."}`."""
 
-from __future__ import annotations
-
 import msgspec
 
 

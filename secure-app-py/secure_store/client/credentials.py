@@ -1,7 +1,5 @@
 """The client's methods for logging in, for its own token and for AppRoles."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

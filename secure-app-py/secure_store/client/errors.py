@@ -1,7 +1,5 @@
 """Exceptions raised by the client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from secure_store.vendor.nodekit.client.errors import PicklableError

@@ -1,7 +1,5 @@
 """Result types returned by the client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The store's view of an HTTP response."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, NoReturn
 

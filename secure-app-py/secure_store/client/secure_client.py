@@ -1,7 +1,5 @@
 """The asyncio client of the secure store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

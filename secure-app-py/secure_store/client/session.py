@@ -23,8 +23,6 @@ The rules are:
   audits every attempt as a denial. Only a watch keeps trying.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import ssl

@@ -5,8 +5,6 @@ checked during the handshake, before any part of the request or the token is sen
 offers its last TLS session on the next connection, which saves the node a signature.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -16,8 +16,6 @@ the stored one.
 An incomplete last line counts as truncation if it was already anchored.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -1,7 +1,5 @@
 """The settings of the HTTP proxy through which a node fetches the keys of JWT issuers."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import re

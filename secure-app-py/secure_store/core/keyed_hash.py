@@ -1,7 +1,5 @@
 """HMAC-SHA256 for many short messages under one key."""
 
-from __future__ import annotations
-
 import hashlib
 
 _BLOCK_BYTES = 64

@@ -4,8 +4,6 @@ The files can change while a node is down, so each start lists their whole conte
 rules appear only as keyed fingerprints, which can be compared within one node's audit log.
 """
 
-from __future__ import annotations
-
 import hmac
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read access to the audit log, and the form in which the log names keys."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 

@@ -4,8 +4,6 @@ This node sends its own checkpoints and stores the peer's as *anchors*, which ca
 the peer's log was truncated or rewritten.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

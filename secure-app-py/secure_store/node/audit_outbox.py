@@ -13,8 +13,6 @@ as in Vault, would leave the reader to match them. A write has two entries only 
 first reported as unknown and it was decided later.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 Valid tokens are cached until the next change to any token.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from secure_store.core.access.tokens import Principal, plain_hash, token_hash

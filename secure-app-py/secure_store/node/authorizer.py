@@ -1,7 +1,5 @@
 """Authorization: the check of a principal's requests against the policies of its roles."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from secure_store import explain

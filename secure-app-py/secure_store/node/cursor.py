@@ -5,8 +5,6 @@ not list, `next` must not reveal one of them. It is then encrypted with a key de
 cluster's token key, so that either node can decrypt it. Padding hides the length.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac

@@ -11,8 +11,6 @@ No work is done while no dashboard is open. The peer's dashboard receives the sa
 `transport/peer_proxy.py`, with its user's own token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -11,8 +11,6 @@ slow replica.
 The background scan reads about 1,000 rows per second, and pauses for 60 s between passes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

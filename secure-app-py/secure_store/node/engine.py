@@ -11,8 +11,6 @@ If planning fails, the error is sent only after the earlier records are decided,
 reveals an undecided write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -15,8 +15,6 @@ recent reading of that clock in `clock.json`. Merely keeping the highest wall-cl
 let one forward step expire every credential permanently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

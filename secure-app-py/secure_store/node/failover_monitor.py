@@ -1,7 +1,5 @@
 """Reporting of whether the pair is ready to fail over automatically."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from secure_store.core.replication.failover import unready_reason

@@ -1,7 +1,5 @@
 """The node's reports about itself: readiness, status and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

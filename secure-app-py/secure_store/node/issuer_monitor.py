@@ -8,8 +8,6 @@ fetch, because an issuer may sign with a new key as soon as it has published it.
 such a login, so each mount has at most one fetch in flight, and those fetches are rate-limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Reads of values, key listings, version histories and past changes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

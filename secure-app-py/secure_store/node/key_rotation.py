@@ -4,8 +4,6 @@ An old data key stays in the keyring if a quarantined copy or a corrupt row need
 and the audit keys are not rotated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A periodic check that the master key file would open the keyring at the next start."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -3,8 +3,6 @@
 The HTTP handlers use the parts directly, and know this class as `api.service.Service`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import operator

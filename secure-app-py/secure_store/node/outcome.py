@@ -1,7 +1,5 @@
 """The end of one run of a node, after which the process exits or repairs its database."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Futures for the requests that wait for the replication state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Warnings that an AppRole, a token or the whole store is approaching its limit on tokens."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

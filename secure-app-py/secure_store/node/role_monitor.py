@@ -3,8 +3,6 @@
 `/readyz` needs no token, so only the log names the roles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -1,7 +1,5 @@
 """The choice of the node that serves a request, and the URLs of the other node."""
 
-from __future__ import annotations
-
 from secure_store.api.service import (
     Availability,
 )

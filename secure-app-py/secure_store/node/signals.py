@@ -1,7 +1,5 @@
 """The handling of SIGHUP, which a node and the witness share."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

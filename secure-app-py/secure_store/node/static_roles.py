@@ -8,8 +8,6 @@ The last roles remain a limit because a removal must not grant anything. The nod
 `static_roles.json`, and the replicated write has the audit action `static_roles`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import lru_cache

@@ -3,8 +3,6 @@
 deploy/runbook.md gives the remedy for each message that does not state its own.
 """
 
-from __future__ import annotations
-
 import time
 
 from secure_store.api.service import Availability

@@ -1,7 +1,5 @@
 """Detection of the unused chunks of large values. See `core/keyspace/large_values.py`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from secure_store.core.keyspace.internal_keys import UPLOADS_PREFIX

@@ -4,8 +4,6 @@ A snapshot announces its size, and a replica rejects it unless it fits above the
 empty replica needs less space, because it moves the staged rows into the tables in small commits.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from math import ceil, inf

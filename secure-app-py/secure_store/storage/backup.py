@@ -17,8 +17,6 @@ The restored role is stored as primary, so a wrong flag cannot make the node a r
 keys are new because two logs that are signed with the same key would look like a fork.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

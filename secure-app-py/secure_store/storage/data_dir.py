@@ -1,7 +1,5 @@
 """Ownership and locking of the data directory."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -19,8 +19,6 @@ rotation. Two nodes that share a master key file rotate one after the other. The
 that the file has already changed and adopts the new key.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import glob

@@ -1,7 +1,5 @@
 """The file `static_roles.json`, with the last roles of each static token that a node has loaded."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from pathlib import Path

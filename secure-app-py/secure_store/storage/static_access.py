@@ -1,7 +1,5 @@
 """Static tokens and policies from configuration files, and the two demo tokens."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import TypeVar

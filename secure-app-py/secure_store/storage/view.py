@@ -10,8 +10,6 @@ A record is *decided* when it is durable on enough nodes to be acknowledged. An 
 dropped when the tables have caught up with it.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import OrderedDict, deque
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ link serves as the failure detector: when it goes down, the node aborts all forw
 A request has no timeout of its own, because the primary's work grows with the size of the value.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Handshakes that only exchange reports about data directories, with the peer or the witness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 

@@ -13,8 +13,6 @@ Records travel as plaintext inside TLS. Each node has to encrypt them again, but
 data key that could be stolen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

@@ -6,8 +6,6 @@ once, and only if the nodes stay disconnected for `GRACE_PERIOD_S`. The report g
 event stream and the audit log, where `doctor` finds it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 GRACE_PERIOD_S = 1.0

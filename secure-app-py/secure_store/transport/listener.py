@@ -3,8 +3,6 @@
 The witness and a node that has not opened its database also share their small HTTP server.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

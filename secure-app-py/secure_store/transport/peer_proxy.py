@@ -4,8 +4,6 @@ Requests carry the dashboard user's own token, so the proxy grants no additional
 must present a pinned certificate before it receives the token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

@@ -5,8 +5,6 @@ certificate authority also verifies the host name, so it can follow a redirect o
 the certificate names.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 

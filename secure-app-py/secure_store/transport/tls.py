@@ -17,8 +17,6 @@ every connection. Browsers may show a certificate prompt for that reason. TLS 1.
 curl and PowerShell on Windows 10 support nothing newer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ipaddress

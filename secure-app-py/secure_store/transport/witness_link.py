@@ -4,8 +4,6 @@ Requests and verdicts may be lost, because the state machine repeats its request
 second.
 """
 
-from __future__ import annotations
-
 import secrets
 import ssl
 import time

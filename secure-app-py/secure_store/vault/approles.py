@@ -1,7 +1,5 @@
 """Handlers for Vault's `auth/approle/` endpoints. Vault's *policies* are this store's roles."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Tokens and AppRole are always enabled. The JWT and Kubernetes methods can be enabled at any path.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Vault's `sys/capabilities-self`, which reports what the caller may do with API paths."""
 
-from __future__ import annotations
-
 import msgspec
 
 from secure_store.api.credentials.token_lifecycle import may_create_children

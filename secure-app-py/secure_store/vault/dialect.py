@@ -1,7 +1,5 @@
 """Conventions of Vault's API: tokens, response envelopes, errors, timestamps and durations."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Parsing of request fields that several of Vault's endpoints have."""
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from typing import Annotated, Any, TypeVar

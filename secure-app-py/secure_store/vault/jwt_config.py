@@ -4,8 +4,6 @@ A write replaces the whole configuration, and fails unless the keys can be loade
 secure-app-py/docs/vault-reference.md describes each field.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Handlers for the endpoints below `auth/<mount>/` of Vault's JWT and Kubernetes methods."""
 
-from __future__ import annotations
-
 import msgspec
 
 from secure_store.api.credentials.login_methods import entry_names

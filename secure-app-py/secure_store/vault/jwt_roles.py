@@ -7,8 +7,6 @@ A write replaces only the fields that it names, each as a whole.
 secure-app-py/docs/vault-reference.md describes each field.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -11,8 +11,6 @@ an internal key that only administrators can change.
 secure-app-py/docs/vault-reference.md lists the effects of enabling a mount.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

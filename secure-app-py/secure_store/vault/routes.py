@@ -1,7 +1,5 @@
 """Routes of the Vault API and of Terraform's `http` backend."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

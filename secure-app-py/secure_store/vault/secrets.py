@@ -11,8 +11,6 @@ A key that has settings but was never written has a placeholder version with num
 listed among its versions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

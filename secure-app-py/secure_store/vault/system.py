@@ -1,7 +1,5 @@
 """The `sys/` endpoints that Vault's clients call before they use secrets."""
 
-from __future__ import annotations
-
 import re
 import time
 

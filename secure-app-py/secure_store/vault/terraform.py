@@ -11,8 +11,6 @@ identify the operation. The handlers therefore also examine the address and the 
 secure-app-py/docs/vault-reference.md lists the accepted combinations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

@@ -1,7 +1,5 @@
 """The `token_*` fields, which the roles of all of Vault's login methods have."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

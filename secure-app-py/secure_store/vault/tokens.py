@@ -1,7 +1,5 @@
 """Handlers for Vault's `auth/token/` endpoints. Vault's *policies* are this store's roles."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

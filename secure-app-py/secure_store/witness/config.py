@@ -1,7 +1,5 @@
 """The witness's configuration, parsed from flags and environment variables."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

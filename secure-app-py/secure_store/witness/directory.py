@@ -5,8 +5,6 @@ taking a new one, which the nodes must enroll. Like a node, it records the direc
 position with which it has seen each node, and so reveals their outdated directories.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -9,8 +9,6 @@ cannot store. It also probes its disk and reports a failure in each verdict, so 
 before they need a decision.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from pathlib import Path

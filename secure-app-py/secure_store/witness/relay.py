@@ -9,8 +9,6 @@ The witness starts every epoch, so the relay needs no health checks. When the pr
 relay closes its connections to the old one, which may never respond again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -8,8 +8,6 @@ both nodes report that they cannot fail over. That takes up to 5 s, or 35 s if t
 witness recovers without a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

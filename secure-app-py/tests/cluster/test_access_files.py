@@ -1,7 +1,5 @@
 """Tests of changes to the tokens file and the policies file, and of requests that lose access."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the admin commands and the Python client against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

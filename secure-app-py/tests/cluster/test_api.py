@@ -1,7 +1,5 @@
 """Tests of the HTTP API against one running pair: the primary (node 0) and its replica (node 1)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

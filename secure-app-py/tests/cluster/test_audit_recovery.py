@@ -1,7 +1,5 @@
 """The audit log of a real node after the loss of a copy, or of the data directory."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

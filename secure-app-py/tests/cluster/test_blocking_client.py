@@ -1,7 +1,5 @@
 """Tests of the blocking client, which needs real sockets and so cannot run in a simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the blocking client's watch across a fork, with and without greenlets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

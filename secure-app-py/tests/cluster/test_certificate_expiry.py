@@ -1,7 +1,5 @@
 """The renewal of certificates that have expired, with the manual's steps and real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

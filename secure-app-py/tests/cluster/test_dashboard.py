@@ -1,7 +1,5 @@
 """Browser tests of the dashboard against a real pair, with tokens of different permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Browser tests of what the dashboard reports while nodes are down."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ A marker file in the data directory controls the simulation. With `nearly_full`,
 the reserve, the minimum that a node needs to accept new values. With `no_space`, commits fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

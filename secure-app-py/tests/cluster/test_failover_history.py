@@ -4,8 +4,6 @@ Set SOAK to a number of minutes for a longer run. A failing history is saved nex
 logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -4,8 +4,6 @@ Node 0 (nodeA) starts as the primary and node 1 (nodeB) as its replica. An ancho
 checkpoint of a node's audit log that its peer stores. Faults that involve timeouts are in ../sim.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

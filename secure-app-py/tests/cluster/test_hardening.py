@@ -1,7 +1,5 @@
 """Tests that secrets do not leak, bad input has no effect, and audit entries survive kills."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests of the `init` command. The printed commands must start a working pair."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of JWT and Kubernetes login through both APIs, the clients and the command."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

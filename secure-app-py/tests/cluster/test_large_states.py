@@ -1,7 +1,5 @@
 """Tests of Terraform states that exceed the size of an ordinary value."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Tests of AppRoles, renewable tokens and child tokens in the native API, client and command."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A test that `vault agent` survives maintenance on the layout that `init` creates."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

@@ -7,8 +7,6 @@ By default, only the coverage phase runs, which tests the boundaries of each par
 FUZZ_EXAMPLES=200 adds that many random requests per operation, and SCHEMATHESIS_SEED selects them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

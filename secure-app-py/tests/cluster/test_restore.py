@@ -1,7 +1,5 @@
 """Tests of the documented restore: the production checklist, audit logs and JWT roles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the commands that read, write, import and export secrets."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 `fixtures/make.py` describes the archives and creates them.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import closing

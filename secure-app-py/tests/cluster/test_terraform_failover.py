@@ -3,8 +3,6 @@
 Terraform keeps its default retry settings, and knows the address of only one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

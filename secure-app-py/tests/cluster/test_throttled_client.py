@@ -1,7 +1,5 @@
 """A client reports an invalid token in the same way before and after the node's rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

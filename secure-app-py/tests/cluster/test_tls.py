@@ -1,7 +1,5 @@
 """Tests of TLS: plain HTTP on the port, certificate renewal, pinning and an external scan."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

@@ -4,8 +4,6 @@ A token's accessor is its public ID. A child token is one that was created with 
 parent. Node 0 is the primary and node 1 is the replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

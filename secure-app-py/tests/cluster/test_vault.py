@@ -1,7 +1,5 @@
 """Tests of the Vault API of a running pair of nodes, with hvac and with raw HTTP requests."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The provider test needs `TF_PLUGIN_DIR`, a directory for `terraform init -plugin
 package `terraform-provider-vault` installs one as `plugins/`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

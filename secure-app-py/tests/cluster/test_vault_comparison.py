@@ -5,8 +5,6 @@ The test is skipped unless `vault` or `bao` is installed. Set `VAULT_SEEDS` to r
 reference, docs/vault-reference.md.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

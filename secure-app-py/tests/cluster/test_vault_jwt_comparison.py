@@ -6,8 +6,6 @@ docs/coming-from-vault.md or in docs/vault-reference.md. The Kubernetes cases us
 real API server, because Vault needs its TokenReview.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

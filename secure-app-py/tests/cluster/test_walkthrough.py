@@ -1,7 +1,5 @@
 """Tests of the README's walkthrough and of basic HTTP security, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

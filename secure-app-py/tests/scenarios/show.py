@@ -23,8 +23,6 @@ milliseconds, in which the disks finish their syncs. These steps control the mes
     timeout           Advance the time until a timer has an effect, for at most 5 s.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

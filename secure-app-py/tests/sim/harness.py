@@ -7,8 +7,6 @@ the replica is unreachable. The scenarios whose names start with `witness` add t
 Replay a scenario with `make sim SERVICE=secure SEED=7`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -3,8 +3,6 @@
 `SIM_SEEDS` sets the number of seeds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from secure_store.api.credentials import login

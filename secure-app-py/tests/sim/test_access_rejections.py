@@ -1,7 +1,5 @@
 """Tests that access control rejects requests without changing or revealing anything."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

@@ -1,7 +1,5 @@
 """Tests of how soon the peer stores a checkpoint of each audit entry, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

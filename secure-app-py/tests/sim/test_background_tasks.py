@@ -1,7 +1,5 @@
 """Tests of unexpected exceptions in the background tasks of a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests of a client whose own program delays or cancels it, against real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Tests of `SecureClient` with responses that a faulty proxy sends, but a real node does not."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 `test_node_simulation.py` checks that the client's results are linearizable under random faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Any

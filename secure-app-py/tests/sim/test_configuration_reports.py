@@ -1,7 +1,5 @@
 """A node reports access files and master key files that do not have their apparent effect."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A sample of the matrix of damaged files. `DISK_MATRIX=all` runs every case."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

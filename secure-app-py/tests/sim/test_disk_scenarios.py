@@ -3,8 +3,6 @@
 Some scenarios run a sample of their cases. `DISK_MATRIX=all` runs them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

@@ -4,8 +4,6 @@
 serves as the primary. Set SIM_SEEDS=2000 for a longer run. A failure prints its seed.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from testkit.sim import run_many, scenarios, seeds

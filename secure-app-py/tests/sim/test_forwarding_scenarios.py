@@ -1,7 +1,5 @@
 """Scenarios in which the replica forwards requests to the primary, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from functools import partial

@@ -1,7 +1,5 @@
 """Damage that no checksum reveals: older content, lost rows, and deleted or replaced files."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Retries of writes whose responses are cached under either scope hash, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 

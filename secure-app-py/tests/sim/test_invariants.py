@@ -1,7 +1,5 @@
 """Tests that a violated invariant stops a real node or witness, wherever the violation occurs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest import mock

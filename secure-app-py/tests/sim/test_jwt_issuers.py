@@ -1,7 +1,5 @@
 """Tests of key rotation and of an issuer's outages, against real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

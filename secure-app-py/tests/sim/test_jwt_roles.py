@@ -1,7 +1,5 @@
 """Tests of the warnings about JWT roles, against real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a client that has logged in from a JWT file, against real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, asynccontextmanager
 

@@ -4,8 +4,6 @@ A node looks for such responses only while it may have one. Each test therefore 
 primary in another way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from unittest import mock

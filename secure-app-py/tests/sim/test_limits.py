@@ -1,7 +1,5 @@
 """A node logs the first refusal by each limit, and reports how many watches are open."""
 
-from __future__ import annotations
-
 import pytest
 
 from secure_store.api.keys import watch

@@ -1,7 +1,5 @@
 """A node whose peer runs release 0.4.0 or earlier, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AbstractContextManager

@@ -3,8 +3,6 @@
 Node `a` starts as the primary. A write that the primary acknowledges alone is "degraded".
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

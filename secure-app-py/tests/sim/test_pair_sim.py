@@ -6,8 +6,6 @@ requires that certain events occurred, so that a run cannot pass without reachin
 Set SIM_SEEDS=2000 for a longer run. A failure prints its seed.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from testkit.sim import run_many, scenarios, seeds

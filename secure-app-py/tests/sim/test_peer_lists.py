@@ -1,7 +1,5 @@
 """A pair that is configured with `--peers` instead of `--replica` and `--primary`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

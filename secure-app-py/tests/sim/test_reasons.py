@@ -1,7 +1,5 @@
 """The reasons and remedies of nodes that were started in the wrong order or under a new name."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that removing a static token gives its descendants no permission, on any node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

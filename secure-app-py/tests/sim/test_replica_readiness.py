@@ -1,7 +1,5 @@
 """The readiness of a replica that rejoins its primary, with real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

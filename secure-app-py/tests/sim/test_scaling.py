@@ -1,7 +1,5 @@
 """The work of routine events is linear in the data, and retries do not multiply it."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An unexpected exception in each long-lived task of a real node, the witness and the client."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a write whose client gets another token while the write is being retried."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

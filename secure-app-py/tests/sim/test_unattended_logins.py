@@ -1,7 +1,5 @@
 """Tests of machines that log in again and again, against real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

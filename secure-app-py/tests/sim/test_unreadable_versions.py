@@ -3,8 +3,6 @@
 `test_access_model.py` compares all routes with the model while nothing is in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """A watch reports each change after its creation, or reports `lost`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Scenarios of automatic failover, with real nodes and a real witness in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Tests of what real nodes remember of a client's writes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

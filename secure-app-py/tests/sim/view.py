@@ -1,7 +1,5 @@
 """The display of the pair's nodes and messages for `--step` and `--html`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from store_support.sim_witness import SimWitness

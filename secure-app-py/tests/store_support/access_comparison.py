@@ -1,7 +1,5 @@
 """A seeded sequence of operations that runs against both the access model and a real pair."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

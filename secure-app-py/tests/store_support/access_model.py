@@ -19,8 +19,6 @@ A route may return a stored value only if `Model.discloses` allows that.
 Each `may_*` method states the condition for an operation, and the next method states its effect.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cache
 from math import inf

@@ -1,7 +1,5 @@
 """Helpers for tests that run a real pair of nodes in a temporary directory."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

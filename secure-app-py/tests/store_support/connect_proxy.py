@@ -1,7 +1,5 @@
 """An HTTP proxy on loopback, which tunnels each `CONNECT` to the same port on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Helpers that create a sample database and read its contents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from secure_store.core.access.policy import Rule

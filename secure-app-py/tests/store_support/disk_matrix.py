@@ -6,8 +6,6 @@ error. A node may refuse to start only where a repair would be unsafe, and the c
 remedy in the manual. Finally, the node that was damaged must serve every secret by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """HashiCorp's real programs, for the tests that are skipped if those are not installed."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A pair with a witness and a relay, started with the commands that `init` prints."""
 
-from __future__ import annotations
-
 import shlex
 import ssl
 import sys

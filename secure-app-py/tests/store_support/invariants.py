@@ -4,8 +4,6 @@ A violation is a bug, so these functions use `assert`, and a simulation stops at
 `core/replication/pair.py` defines the terms *decided*, *visible* and *in-step flag*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from secure_store.core.replication.effects import AppendLog, InstallSnapshot

@@ -1,7 +1,5 @@
 """A comparison with the access model whose logins use JWTs instead of AppRoles."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from store_support.access_comparison import LOGIN_TTL_MS, Comparison, Step

@@ -1,7 +1,5 @@
 """A JWT issuer for tests: signing keys, typical claims, and a server that publishes the keys."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

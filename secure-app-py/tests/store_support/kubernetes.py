@@ -1,7 +1,5 @@
 """A real Kubernetes API server with RBAC, as an issuer of service account tokens."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """A patch that makes the nodes of a simulation store responses as release 0.5.0 did."""
 
-from __future__ import annotations
-
 import pytest
 
 from secure_store.core.keyspace.changes import CacheResponse

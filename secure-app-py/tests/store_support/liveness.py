@@ -1,7 +1,5 @@
 """The store's part of `testkit.sim.liveness`."""
 
-from __future__ import annotations
-
 import asyncio
 
 from store_support.simulated_host import Host

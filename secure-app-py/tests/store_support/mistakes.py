@@ -1,7 +1,5 @@
 """The secure store's adapter for `testkit.mistakes`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

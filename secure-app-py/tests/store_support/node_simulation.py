@@ -14,8 +14,6 @@ has a witness. The simulation checks that:
 Replay a seed with `python -m store_support.node_simulation SEED`, in the tests directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The clients of the simulation of real nodes, and the checks of what they have observed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

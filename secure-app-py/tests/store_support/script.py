@@ -1,7 +1,5 @@
 """The script `main.py`, in the test's own process."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from unittest import mock

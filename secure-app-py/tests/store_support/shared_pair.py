@@ -1,7 +1,5 @@
 """A running pair with the clients and commands through which users reach it."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

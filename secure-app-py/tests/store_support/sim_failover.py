@@ -4,8 +4,6 @@ These harnesses inherit the checks that no acknowledged write is lost and that t
 They add the check that at most one node serves as the primary at any moment.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from secure_store.core.replication.failover import unready_reason

@@ -1,7 +1,5 @@
 """Manual delivery of the simulated network's messages, for stories and the playground."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Any

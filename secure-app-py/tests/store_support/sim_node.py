@@ -9,8 +9,6 @@ A log record is "decided" once it is committed and visible to reads. A "link" is
 the state machine identifies a connection.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from secure_store.core.replication import machine

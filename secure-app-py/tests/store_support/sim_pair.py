@@ -5,8 +5,6 @@ may lose such writes. The old primary must then keep them in its quarantine, a c
 it had to discard.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -4,8 +4,6 @@ A connection is identified by a tuple of three values from the node that opened 
 incarnation (a random number chosen at startup) and its link number (a local connection counter).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -4,8 +4,6 @@ These packets may be lost, duplicated and reordered. That is harsher than the re
 which reorder requests only when a node reconnects.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from secure_store.core.replication import witness

@@ -9,8 +9,6 @@ synced. The seed determines when each thread runs, so the same seed replays the 
 prints the nodes' logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pkgutil

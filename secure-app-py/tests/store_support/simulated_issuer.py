@@ -1,7 +1,5 @@
 """A JWT issuer on the simulated network, and the requests that set up and use a mount."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing

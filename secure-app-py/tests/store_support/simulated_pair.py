@@ -4,8 +4,6 @@ Each node runs `server.serve`, with its request handling, engine, writer thread,
 log and links. Every process has its own certificate, as after `init`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hashlib

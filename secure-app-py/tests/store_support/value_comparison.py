@@ -3,8 +3,6 @@
 Each stored value contains a unique marker, so a response can be searched whatever its format.
 """
 
-from __future__ import annotations
-
 import re
 from math import inf
 from random import Random

@@ -4,8 +4,6 @@ Tokens, accessors and secret IDs differ between servers. A call therefore refers
 placeholders such as `$token2`, which stands for the third token that the server has returned.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass

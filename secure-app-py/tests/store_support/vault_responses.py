@@ -1,7 +1,5 @@
 """The comparison of a real Vault's responses with the store's."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A real pair with a witness, for tests of automatic failover."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

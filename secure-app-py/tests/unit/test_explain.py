@@ -1,7 +1,5 @@
 """Tests of the log messages that explain denials and decided records."""
 
-from __future__ import annotations
-
 import pytest
 
 from secure_store import explain

@@ -1,7 +1,5 @@
 """Tests of the witness's relay and its flags, with plain TCP servers in place of the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

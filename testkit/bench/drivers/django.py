@@ -1,7 +1,5 @@
 """The cache's two Django backends, and Django's own backend for Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

@@ -1,7 +1,5 @@
 """Three etcd members with their default settings, and aetcd connected to the leader over gRPC."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial

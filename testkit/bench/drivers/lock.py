@@ -1,7 +1,5 @@
 """The lock manager with `LockClient`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Drivers whose calls have to wait for each other. A failed call is counted, not raised."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

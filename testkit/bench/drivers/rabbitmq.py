@@ -1,7 +1,5 @@
 """Three RabbitMQ nodes with quorum queues, and aio-pika connected to the queues' leader."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

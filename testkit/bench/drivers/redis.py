@@ -1,7 +1,5 @@
 """Redis without persistence, and redis-py's asyncio client."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Its packages have the same names as the current ones, so its driver runs in a process of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The secure store with `SecureClient`. TLS, encryption and the audit log are always on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Three Vault nodes with Raft storage, TLS and a file audit device, and hvac on the active node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

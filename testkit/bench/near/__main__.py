@@ -3,8 +3,6 @@
 docs/speed.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -1,7 +1,5 @@
 """Worker processes that read and write skewed keys, and that detect stale reads."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import pickle

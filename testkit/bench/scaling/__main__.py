@@ -11,8 +11,6 @@ machine. The last column is the rate at which the node with the most replicas wo
 core, with evenly used queues or keys. It is meaningful only if each node had its own core.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """Counts of the traffic and the syncs of real nodes and shipped clients, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """The CPU time that real nodes use while idle, for a new client, and for each write."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

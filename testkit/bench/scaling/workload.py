@@ -1,7 +1,5 @@
 """The writes with which both the simulated and the real clusters are loaded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """The stages of the lab on the access rule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, combinations, permutations, product

@@ -5,8 +5,6 @@ same requests without detection, and then every client that is not waiting relea
 client that still waits in the end is deadlocked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import product

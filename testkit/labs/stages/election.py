@@ -5,8 +5,6 @@ cannot use `start_election`. Their sender therefore starts with the term, the vo
 candidate that has restarted while its requests were in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The stages of the lab on MESI's transitions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The stages of the lab on the hash ring and quorum writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

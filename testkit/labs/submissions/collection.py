@@ -1,7 +1,5 @@
 """Collect the files of one submission from all its directories and archives."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath

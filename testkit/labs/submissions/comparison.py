@@ -4,8 +4,6 @@ Only the parts that the student writes are compared, as syntax trees. Layout, co
 and annotations therefore make no difference.
 """
 
-from __future__ import annotations
-
 import ast
 import warnings
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ An archive's member is never written to disk under its own name, so that name ca
 file.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

@@ -1,7 +1,5 @@
 """Read a student's name from the name of a submitted file or directory."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Final

@@ -1,7 +1,5 @@
 """Write the grades so that spreadsheets, terminals and file systems treat all names as text."""
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

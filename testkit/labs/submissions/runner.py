@@ -1,7 +1,5 @@
 """Run the grader on each submission, in a new copy of the lab."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -8,8 +8,6 @@ The student's own work is preferred to an unchanged file or a copy of the soluti
 that best matches the original wins, so `election.py` is chosen instead of `election_final.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field

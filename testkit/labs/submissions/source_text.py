@@ -1,7 +1,5 @@
 """Recognize and decode Python files as editors save them and browsers rename them."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from typing import Final

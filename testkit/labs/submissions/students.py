@@ -4,8 +4,6 @@ Each entry is one submission, unless several names identify the same student. A 
 identifies no student is never joined with another student's files.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

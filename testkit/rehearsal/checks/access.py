@@ -1,7 +1,5 @@
 """The check that revoked credentials work on no node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The checks that scheduled jobs do not overlap, and that fencing tokens only increase."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 

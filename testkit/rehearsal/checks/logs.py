@@ -4,8 +4,6 @@ Celery's own tracebacks are allowed during a failure of the queue, and in the st
 within 20 s of it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

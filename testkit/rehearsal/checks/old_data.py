@@ -3,8 +3,6 @@
 The visitors overwrite their data within seconds, so they would not notice the loss of old data.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from testkit.rehearsal.deployment.service import Service

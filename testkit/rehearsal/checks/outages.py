@@ -5,8 +5,6 @@ as a restore, which ends when the nodes are ready. The other is a stall, in whic
 machine delayed the rehearsal's own timer by more than 0.1 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -12,8 +12,6 @@ with less. Two checks distinguish such differences from a leak:
   detect a leak that stays below that level.
 """
 
-from __future__ import annotations
-
 import mmap
 import shutil
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The processes of the example application."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

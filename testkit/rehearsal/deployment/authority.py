@@ -1,7 +1,5 @@
 """The `openssl` commands of deploy/machines.md, for a new authority or the one from `init`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The cache's cluster."""
 
-from __future__ import annotations
-
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.quorum_service import QuorumService
 from testkit.rehearsal.deployment.workspace import Workspace

@@ -1,7 +1,5 @@
 """The lock manager's cluster."""
 
-from __future__ import annotations
-
 from testkit.cluster import until
 from testkit.rehearsal.deployment.node import Node
 from testkit.rehearsal.deployment.quorum_service import QuorumService

@@ -1,7 +1,5 @@
 """The machines of one service. Each has its own network namespace, disk and wall clock."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections import deque

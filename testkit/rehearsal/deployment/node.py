@@ -1,7 +1,5 @@
 """One node of a service, which can move between machines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

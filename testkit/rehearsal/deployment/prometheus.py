@@ -6,8 +6,6 @@ waits for a minute or more. The copy has the same expression, the label `wait="s
 the rules with their real waiting times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """HAProxy in front of all services, with the configuration of deploy/haproxy.cfg."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

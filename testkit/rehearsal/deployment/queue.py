@@ -1,7 +1,5 @@
 """The message queue's cluster."""
 
-from __future__ import annotations
-
 import json
 import secrets
 

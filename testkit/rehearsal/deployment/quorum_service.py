@@ -1,7 +1,5 @@
 """The TLS and token setup that the lock manager, the queue and the cache have in common."""
 
-from __future__ import annotations
-
 import itertools
 import secrets
 import shutil

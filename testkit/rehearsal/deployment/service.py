@@ -1,7 +1,5 @@
 """The operations that all services' clusters support."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The secure store's pair and its witness."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The directory of a run, and the operator's shell in it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

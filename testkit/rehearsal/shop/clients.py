@@ -1,7 +1,5 @@
 """The clients that each process of the shop shares among its threads."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The shop's SQLite database, which holds the results of its background work."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

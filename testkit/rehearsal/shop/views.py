@@ -1,7 +1,5 @@
 """The pages of the Django site. Each one uses one service."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every step leaves the first node at its first address, because only such a node 
 lost disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """Wrong wall clocks, and the procedure in docs/data-directories.md."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The rotations in deploy/machines.md, and those of the application's own keys."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl

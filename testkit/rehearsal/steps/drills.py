@@ -3,8 +3,6 @@
 The rules wait for up to a minute, so each drill affects all services at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Process faults, and the network and disk faults of `testkit.fault_table`."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The operating tasks in docs/README.md, for the lock manager."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

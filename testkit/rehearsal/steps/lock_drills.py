@@ -1,7 +1,5 @@
 """Drills that provoke alerts on the lock manager."""
 
-from __future__ import annotations
-
 import resource
 from contextlib import AsyncExitStack
 from random import Random

@@ -1,7 +1,5 @@
 """The restarts that follow the upgrades in a run with `--preload`."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The mistakes in docs/data-directories.md, each with its correction."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator, Sequence

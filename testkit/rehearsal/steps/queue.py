@@ -1,7 +1,5 @@
 """The operating tasks in docs/README.md, for the queue."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

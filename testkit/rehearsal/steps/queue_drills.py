@@ -1,7 +1,5 @@
 """Drills that provoke alerts on the message queue."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

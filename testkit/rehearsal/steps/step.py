@@ -1,7 +1,5 @@
 """The description of one step of a rehearsal."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

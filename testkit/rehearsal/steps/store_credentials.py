@@ -1,7 +1,5 @@
 """The rotations in the secure store's operating.md and tokens.md."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from random import Random

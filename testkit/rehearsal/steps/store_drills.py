@@ -1,7 +1,5 @@
 """Drills that provoke alerts on the secure store."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The operating tasks in docs/README.md, for the store's nodes and their data."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The rolling upgrade of each service from the previous release."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -9,8 +9,6 @@ Copying the order from the OrderedDict instead would block the event loop for 70
 lines.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from heapq import merge

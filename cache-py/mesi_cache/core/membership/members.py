@@ -55,12 +55,12 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         old_homes = leaving if me in self.previous else {*self.previous}
         return tuple(sorted(old_homes - {*self.lost}))
 
-    def with_member(self, name: str, url: str, *, has_join_backups: bool = False) -> "Members":
+    def with_member(self, name: str, url: str, *, has_join_backups: bool = False) -> Members:
         """Return the next list, which adds member `name` at `url`."""
         addresses = tuple(sorted((*self.addresses, (name, url))))
         return Members(self.version + 1, addresses, self.names, (), has_join_backups)
 
-    def without_members(self, *names: str, lost: bool) -> "Members":
+    def without_members(self, *names: str, lost: bool) -> Members:
         """Return the next list, which removes `names`.
 
         If `lost` is true, their data is gone too.
@@ -68,7 +68,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         addresses = tuple(member for member in self.addresses if member[0] not in names)
         return Members(self.version + 1, addresses, self.names, names if lost else ())
 
-    def amended(self, *lost: str) -> "Members":
+    def amended(self, *lost: str) -> Members:
         """Return the list that continues the change in progress without the `lost` members.
 
         This cancels a join if the joining member is lost. It cancels a removal if only the leaving
@@ -87,7 +87,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
             is_amendment=True,
         )
 
-    def completed(self) -> "Members":
+    def completed(self) -> Members:
         """Return the next list, which marks the handover as complete."""
         return Members(self.version + 1, self.addresses)
 

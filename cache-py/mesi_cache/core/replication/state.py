@@ -55,7 +55,7 @@ class ViewState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     is_blank: bool = False
     loss: DataLoss | None = None
 
-    def without_votes(self, members_version: int, view: View | None = None) -> "ViewState":
+    def without_votes(self, members_version: int, view: View | None = None) -> ViewState:
         """Return the state for a later view or member list."""
         return ViewState(members_version, view, is_blank=self.is_blank, loss=self.loss)
 

@@ -25,8 +25,6 @@ There are therefore two outcomes:
   thus stop a large cluster entirely.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -12,8 +12,6 @@ volume too, there is no majority and no new view, so the real directories stay v
 backups there is no proof, so the member waits for an operator unless `may_continue_empty` applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from enum import Enum
 

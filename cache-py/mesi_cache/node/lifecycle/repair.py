@@ -3,8 +3,6 @@
 Each continues as a new process, which copies its keys as after a restart.
 """
 
-from __future__ import annotations
-
 import logging
 
 from msgspec.structs import replace

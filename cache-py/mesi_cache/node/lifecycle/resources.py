@@ -1,7 +1,5 @@
 """The locked data directory of a member, from its inspection to its open storage."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ incarnation that this directory has announced to the peer, it came from another 
 waits for these messages before it serves, so a peer without a record must send one too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from mesi_cache.storage.directory.replication_file import ReplicationFile

@@ -7,8 +7,6 @@ Fingerprints end with the process. Each transaction therefore stores the sum of 
 which the next start compares with the file before it builds new fingerprints from that file.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

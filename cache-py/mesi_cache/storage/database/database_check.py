@@ -1,7 +1,5 @@
 """The verification of the SQLite file at a start, and the errors that indicate damage."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The stores that use a node's SQLite file, as the event loop sees them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

@@ -11,8 +11,6 @@ A node needs about 15 bytes for each key, plus up to 12 MB. `--capacity` and `--
 count this memory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import sys

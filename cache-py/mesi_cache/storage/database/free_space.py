@@ -11,8 +11,6 @@ transactions, and the WAL is emptied between them.
 If another program takes that room and the node's reserve, only the affected keys are blocked.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The reading of those rows of a damaged database that match their checksums."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ insertion of records, which must use `write_records`, because a trigger would do
 a save.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 from collections.abc import Iterator, Sequence

@@ -10,8 +10,6 @@ lets the home detect that the origin has lost writes.
 reading, which WAL mode allows to run concurrently.
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from bisect import bisect_right

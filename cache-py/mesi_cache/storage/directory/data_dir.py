@@ -4,8 +4,6 @@ The identity stored here never changes. The member list and the addresses can ch
 by `members_file.py`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ The node's real work is no measure, because a large save also takes long on a he
 is the same on every member, so the members can compare their results.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

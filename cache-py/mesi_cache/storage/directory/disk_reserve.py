@@ -5,8 +5,6 @@ It rejects new writes until that reserve is filled again. A second reserve lets 
 a full disk.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The file `started.json`, which holds a node's epoch and the longest lease that it has granted."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

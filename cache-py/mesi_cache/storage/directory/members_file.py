@@ -5,8 +5,6 @@ because members and addresses can change. Members are identified by names that n
 initial member's name is the URL at which it first started.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

@@ -5,8 +5,6 @@ Each copy has a checksum and a *generation*, which increases with every write. T
 the higher generation is the current one. A file of an earlier release has generation 0.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

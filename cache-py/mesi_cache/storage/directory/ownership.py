@@ -4,8 +4,6 @@ That happens when a management command with an embedded node is started through 
 exec` or root's crontab. Files that stayed root's would keep the directory's owner from using it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

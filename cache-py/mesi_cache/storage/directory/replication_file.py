@@ -4,8 +4,6 @@ The file holds this member's views and votes (see `core/replication/`), and what
 completeness of its data. `node/lifecycle/start_records.py` explains the fields about incarnations.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Damaged files: how they are reported, and how they are set aside."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

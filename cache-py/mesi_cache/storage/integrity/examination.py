@@ -1,7 +1,5 @@
 """The inspection and the salvage for `doctor`, which does not have the node's flags."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A directory's *position* is the length of everything that it has ever logged, pl
 database's transactions. The latter covers copied keys and `--write_policy=back_unsafe`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -10,8 +10,6 @@ which copies all keys anyway. Repairing single rows would copy less, but could n
 page or log.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

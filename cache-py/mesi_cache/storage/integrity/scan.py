@@ -7,8 +7,6 @@ entries from memory within a second. A damaged JSON file is repaired from its mi
 The scan reads up to 250 rows per second, and pauses for 30 s after each pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ A write is *committed* once it is as durable as the flags require. Only then may
 messages and responses that reveal it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The reading of the write log at a start. `write_log.py` describes the format."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ needs no sync for each write.
 An *offset* counts the bytes of all complete frames that the log has ever contained.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 import zlib

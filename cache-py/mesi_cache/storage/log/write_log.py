@@ -7,8 +7,6 @@ Frames are appended with a plain `write`, which survives a process crash. Only f
 `sync` survive a power failure. A segment is deleted once the store has all of its entries.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import zlib

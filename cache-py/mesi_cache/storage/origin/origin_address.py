@@ -1,7 +1,5 @@
 """Comparison of the URLs of origins (external backing stores)."""
 
-from __future__ import annotations
-
 from urllib.parse import parse_qsl, urlsplit
 
 DEFAULT_REDIS_PREFIX = "mesi_cache:"

@@ -27,8 +27,6 @@ successor's value at any later time, which would look like another application's
 with an origin therefore has no backups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -9,8 +9,6 @@ A *home* is a cache node that writes its keys to the origin. A *marker* is an in
 a home stores after its writes, so that it can detect when the origin has lost them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -8,8 +8,6 @@ A *home* is a cache node that writes its keys to Redis. A *marker* is an increas
 home stores after its writes, so that it can detect when Redis has lost them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

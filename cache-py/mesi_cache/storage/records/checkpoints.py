@@ -5,8 +5,6 @@ earlier segments, so a crash before their deletion cannot bring back an old valu
 expired values, even on an idle node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -4,8 +4,6 @@ A read checks the unsaved writes, then the read cache, and then the backing stor
 in a thread or over the network.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

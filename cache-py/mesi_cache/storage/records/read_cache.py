@@ -5,8 +5,6 @@ of a miss. This cache is correct only if nothing else writes to the store. It is
 for Redis and HTTP origins, which other applications may modify.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from mesi_cache.core.records import Record

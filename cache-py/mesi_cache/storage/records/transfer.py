@@ -1,7 +1,5 @@
 """The export, import and deletion of many keys, when members change, fail or return."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The writes that are logged but not yet saved to the backing store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

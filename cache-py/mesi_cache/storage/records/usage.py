@@ -7,8 +7,6 @@ that use. Last uses have their own table and travel next to the copied rows, so 
 format of earlier releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import OrderedDict

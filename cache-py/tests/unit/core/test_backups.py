@@ -1,7 +1,5 @@
 """Specific races of backups and failover, on the virtual clock (guarantees 3, 4 and 8)."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -3,8 +3,6 @@
 In these tests, the key's home (the node that stores it) is "a", and its backup is "b".
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cache_support.replicated_cluster import LEASE_MS, ReplicatedCluster

@@ -1,7 +1,5 @@
 """The decisions that depend on the state of the members' disks (guarantees 13 and 14)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -4,8 +4,6 @@ A key's *home* is the node that stores it. A handover moves keys from their old 
 one. A node's *epoch* increases when it adopts a member list that moves keys.
 """
 
-from __future__ import annotations
-
 from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.members import Members, initial_members

@@ -4,8 +4,6 @@ A key's *home* is the node that stores it, and its *owner* is the node that hold
 copy. The home records each write's `Outcome(status, version, value)` and replays it for retries.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cache_support.manual_network import LEASE_MS, ManualNetwork

@@ -4,8 +4,6 @@ The *home* is the node that stores a key and grants copies of it. In these tests
 reads and c writes.
 """
 
-from __future__ import annotations
-
 from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.messages import Grant, Inv, Renew, RenewAck
 from mesi_cache.core.records import Write

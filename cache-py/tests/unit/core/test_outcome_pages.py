@@ -1,7 +1,5 @@
 """The transfer of recorded outcomes in pages, to a new backup and to a new home."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The assignment of keys to members."""
 
-from __future__ import annotations
-
 from itertools import combinations, permutations
 
 import pytest

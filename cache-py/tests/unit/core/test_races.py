@@ -7,8 +7,6 @@ holds the only copy, in state E or M. `core/messages.py` describes the messages,
 Responses are written as `Found(value, version, state, hit)` and `Outcome(status, version, value)`.
 """
 
-from __future__ import annotations
-
 from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.messages import (
     Fetch,

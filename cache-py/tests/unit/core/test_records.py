@@ -4,8 +4,6 @@ The tables use `Record(value, version, expires_ms)`, where a value of None means
 `Outcome(status, version, value)`.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from mesi_cache.core.directory.applied import AppliedOperations

@@ -4,8 +4,6 @@ A key's *home* is the node that stores it. The first argument of `Unavailable` i
 is true if the call had no effect and will not take effect later.
 """
 
-from __future__ import annotations
-
 from cache_support.manual_network import ManualNetwork
 from mesi_cache.core.messages import NoData
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Record, Write

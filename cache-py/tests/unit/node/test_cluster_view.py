@@ -1,7 +1,5 @@
 """Tests of the change buffer and the latency samples behind the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesi_cache.node.cluster_view import MAX_CHANGES, ChangeBuffer

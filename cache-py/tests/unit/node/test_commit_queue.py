@@ -5,8 +5,6 @@ and released when the log has committed that position. Responses are (token, res
 failure is *definite* if the call is known to have had no effect.
 """
 
-from __future__ import annotations
-
 from mesi_cache.core.messages import (
     Grant,
     HandoverComplete,

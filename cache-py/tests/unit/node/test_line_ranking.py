@@ -1,7 +1,5 @@
 """Incremental listing of many lines (cached keys) while the cache is in use."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

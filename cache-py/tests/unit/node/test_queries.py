@@ -1,7 +1,5 @@
 """Queries between two members, without a network."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

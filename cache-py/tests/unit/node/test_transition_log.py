@@ -1,7 +1,5 @@
 """Tests of the format and rate limit of the log of MESI state transitions."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 

@@ -1,7 +1,5 @@
 """The detection of damage in the SQLite file, and the repair of the small files (guarantee 13)."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

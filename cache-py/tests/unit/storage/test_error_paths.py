@@ -1,7 +1,5 @@
 """Tests of failed reads and writes, and of the difference between damage and temporary errors."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Iterator

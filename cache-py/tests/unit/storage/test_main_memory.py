@@ -1,7 +1,5 @@
 """Durability and crash recovery of main memory, which is a write log in front of a store."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The detection of rows that are intact but outdated, in an open SQLite file (guarantee 13)."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

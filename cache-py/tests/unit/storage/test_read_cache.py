@@ -1,7 +1,5 @@
 """Tests of the read cache, which must be bounded and never return an outdated record."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

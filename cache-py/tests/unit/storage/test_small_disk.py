@@ -1,7 +1,5 @@
 """A node can save whatever it has accepted, on a real small file system (guarantee 14)."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack

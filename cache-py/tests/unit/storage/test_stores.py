@@ -8,8 +8,6 @@ Records are written as `Record(value, version, expires_ms)`. A record whose valu
 store's *version floor*. Saving no records only runs the store's periodic work at the given time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

@@ -8,8 +8,6 @@ The leader starts the snapshot for a backup after a linearizable read. A restore
 log, in parts, so the new cluster bootstraps as usual and no file has to be copied to each node.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Iterator

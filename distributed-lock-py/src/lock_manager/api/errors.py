@@ -1,7 +1,5 @@
 """Redirection of requests that only the leader can handle."""
 
-from __future__ import annotations
-
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 __all__ = ["ApiError", "NotLeaderError", "redirect_to_leader"]

@@ -1,7 +1,5 @@
 """The handlers of the lock manager's HTTP routes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -8,8 +8,6 @@ thus checks the client's own token, and detects its disconnect like any other. F
 use the Raft links, because client traffic would then delay heartbeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from typing import Any

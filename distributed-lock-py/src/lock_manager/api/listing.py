@@ -11,8 +11,6 @@ together, but two locks in one response may reflect different moments.
 100 ms for a million locks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 

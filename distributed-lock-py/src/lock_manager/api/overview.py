@@ -3,8 +3,6 @@
 The response is encoded incrementally, like those in `listing`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest

@@ -1,7 +1,5 @@
 """The internal state of Raft, which the dashboard draws in classroom mode."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Literal

@@ -8,8 +8,6 @@ following structs only describe a response, and the contract tests compare the t
 * `NodeMetrics`, whose values are a mapping that the Prometheus format and `/events` share.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

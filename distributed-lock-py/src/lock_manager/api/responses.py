@@ -1,7 +1,5 @@
 """Conversion of state machine replies to HTTP responses."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 import msgspec

@@ -1,7 +1,5 @@
 """The HTTP routes of the lock manager, with their descriptions for the OpenAPI document."""
 
-from __future__ import annotations
-
 from lock_manager.api.backup import (
     Backup,
     RestoreBody,

@@ -3,8 +3,6 @@
 Commands represent an omitted optional field as 0 or as an empty string.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """The types through which the HTTP handlers use a node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from lock_manager.core.locks.replies import Reply

@@ -1,7 +1,5 @@
 """The `backup`, `restore` and `raise-tokens` subcommands."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from collections.abc import Iterator

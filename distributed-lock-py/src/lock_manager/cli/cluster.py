@@ -1,7 +1,5 @@
 """The subcommands that choose a leader and recover from a lost majority."""
 
-from __future__ import annotations
-
 import click
 
 from lock_manager.cli.members import LockMembers

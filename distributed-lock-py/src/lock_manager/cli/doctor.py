@@ -3,8 +3,6 @@
 Each function imports the storage modules itself, so that the other subcommands do not load them.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The subcommands that show the holders of locks and release their locks."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterable, Mapping

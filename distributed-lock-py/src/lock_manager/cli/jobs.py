@@ -1,7 +1,5 @@
 """The subcommands that hold a lock: `run` and `elect`."""
 
-from __future__ import annotations
-
 import shutil
 
 import click

@@ -1,7 +1,5 @@
 """The entry point of the `lock-manager` command, with all its subcommands."""
 
-from __future__ import annotations
-
 from lock_manager.cli import backups, cluster, doctor, holders, jobs
 from lock_manager.cli.members import LockMembers
 from lock_manager.cli.program import main

@@ -1,7 +1,5 @@
 """The lock manager's side of the `members` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The command group of `lock-manager`, and the options that its subcommands share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path

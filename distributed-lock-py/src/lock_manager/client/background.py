@@ -4,8 +4,6 @@ Lease renewals and cleanups run in a thread with its own event loop. They theref
 the application blocks its loop with `time.sleep`, or calls `asyncio.run` twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The arguments and lock factories that the asyncio client and the blocking client share."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """`Lock` and `LockHandle` of the blocking client."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math

@@ -10,8 +10,6 @@ the cluster orders the two like any other clients. A claim keeps its pairs until
 requests can still take effect. A delayed request therefore never affects a later hold.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -6,8 +6,6 @@ therefore cancels the task that is running the block's code, and waits if there 
 `owner=`, it always cancels the task that entered the block.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """`CallerClaim`, the life of one grant from its request to its release. Both clients use it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """The release of whatever a canceled, failed or abandoned claim has left on the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Generic, TypeVar

@@ -4,8 +4,6 @@ Every request may be sent more than once. Request IDs make that safe: a request 
 once, and all copies of a waiting request share one position in the queue.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping

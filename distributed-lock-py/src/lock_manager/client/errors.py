@@ -1,7 +1,5 @@
 """The exceptions that the lock client raises."""
 
-from __future__ import annotations
-
 from typing import Any, Never
 
 from lock_manager.vendor.nodekit.client.errors import PicklableError

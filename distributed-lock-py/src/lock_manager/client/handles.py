@@ -1,7 +1,5 @@
 """`LockHandle`, which represents a grant to the application."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Client IDs."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

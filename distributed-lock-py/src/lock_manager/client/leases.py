@@ -1,7 +1,5 @@
 """A granted lock's lease, as the client measures it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any

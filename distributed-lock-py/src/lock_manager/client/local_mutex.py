@@ -3,8 +3,6 @@
 All tasks use the same client ID, so the cluster cannot keep them from holding a lock together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The asyncio `LockClient`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Hashable

@@ -1,7 +1,5 @@
 """`Lock`, the asyncio client's counterpart of `asyncio.Lock`."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -4,8 +4,6 @@ The coroutines in this module wait only for the cluster. They therefore serve bo
 client and, on plain sockets, the blocking client.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence

@@ -12,8 +12,6 @@ of the lease has then passed, so the keepalive at 4.5 s is a regular one again. 
 ends the retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

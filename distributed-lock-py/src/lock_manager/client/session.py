@@ -13,8 +13,6 @@ the claim uses a separate client ID, so that the cluster treats it as a separate
 whose caller holds other locks does the same, because deadlock detection must see its wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

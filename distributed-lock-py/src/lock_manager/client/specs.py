@@ -1,7 +1,5 @@
 """The validated arguments of a request for locks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -7,8 +7,6 @@ pings each loop that has such requests, and acts in place of a loop that does no
 For such a loop, the thread renews all leases of the waiting client IDs, and repeats the releases.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

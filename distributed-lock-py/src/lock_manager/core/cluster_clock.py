@@ -8,8 +8,6 @@ A single step advances the clock by at most `MAX_STEP_MS`. A leader whose proces
 whose host was suspended therefore does not expire every lease when it resumes.
 """
 
-from __future__ import annotations
-
 MAX_STEP_MS = 500
 
 

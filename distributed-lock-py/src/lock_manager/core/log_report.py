@@ -9,8 +9,6 @@ lost disk are then the same case, and a forgotten vote belongs to a store that n
 Repairing single entries would copy less, but could not restore a lost vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import Enum
 

@@ -22,8 +22,6 @@ A node that has moved announces its new addresses in its handshake, and the lead
 the configuration too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Startup warnings about addresses that other machines probably cannot reach."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator
 

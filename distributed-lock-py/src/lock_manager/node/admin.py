@@ -5,8 +5,6 @@ A node's position, which starts at 1, is its ID in Raft.
 Clients may compare the `error` strings of these responses, so their wording must not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

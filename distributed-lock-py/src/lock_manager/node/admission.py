@@ -7,8 +7,6 @@ The leader commits those addresses first. As a later leader, the new node could 
 a member that has lost its disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """The state that results from the log entries that a node has applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lock_manager.core.cluster_clock import ClusterClock

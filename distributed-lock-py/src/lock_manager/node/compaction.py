@@ -1,7 +1,5 @@
 """Log compaction: when a node takes a snapshot, and how much of the log it keeps."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

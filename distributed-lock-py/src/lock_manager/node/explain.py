@@ -1,7 +1,5 @@
 """One-line explanations of Raft and lock events, in the terms of the Raft paper."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from lock_manager.core.locks.commands import Acquire, Command

@@ -8,8 +8,6 @@ short delay. Under contention, that command is the holder's release, so a handof
 instead of two. Commands keep their order of arrival.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

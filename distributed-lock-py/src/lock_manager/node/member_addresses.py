@@ -14,8 +14,6 @@ handshakes. A wrong guess is safe, because voters reject a node whose name does 
 position.
 """
 
-from __future__ import annotations
-
 from lock_manager.config import Config
 from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerRegistry
 from lock_manager.core.raft import Configuration, Member

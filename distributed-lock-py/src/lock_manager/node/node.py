@@ -21,8 +21,6 @@ leader. A node's position is its Raft ID. Guarantee numbers refer to
 docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

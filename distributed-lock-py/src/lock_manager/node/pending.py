@@ -19,8 +19,6 @@ When the node loses leadership, the proposed requests fail with 503 and `"defini
 requests in the inbox are redirected.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

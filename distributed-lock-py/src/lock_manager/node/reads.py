@@ -1,7 +1,5 @@
 """Batching of linearizable reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

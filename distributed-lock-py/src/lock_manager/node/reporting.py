@@ -1,7 +1,5 @@
 """Reporting of Raft and lock events to the log, the metrics and `/events`."""
 
-from __future__ import annotations
-
 import logging
 
 from lock_manager.config import Config

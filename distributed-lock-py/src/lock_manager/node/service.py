@@ -1,7 +1,5 @@
 """The node's interface for the HTTP handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

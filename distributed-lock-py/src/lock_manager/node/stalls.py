@@ -7,8 +7,6 @@ The wait queues are sampled, so commands cost nothing extra and uncontended lock
 Followers take samples too, so the durations survive a change of leader.
 """
 
-from __future__ import annotations
-
 from heapq import nlargest
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A node's status, metrics and readiness, for the monitoring routes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Literal

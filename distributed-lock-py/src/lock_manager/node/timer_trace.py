@@ -1,7 +1,5 @@
 """Logging of heartbeats and the election timer, for the slow timers of `--classroom`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lock_manager.core.raft import Role

@@ -9,8 +9,6 @@ been compacted. The cost is that a watch may skip intermediate states, which lea
 not need.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from lock_manager.core.locks.machine import LockMachine

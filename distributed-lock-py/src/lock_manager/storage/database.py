@@ -1,7 +1,5 @@
 """The blocking operations on an open store: commits, checkpoints, scans and repairs."""
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence

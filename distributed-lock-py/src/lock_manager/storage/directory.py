@@ -17,8 +17,6 @@ start completes an interrupted move. A directory that has only some of a store's
 therefore lost the others, and is never mistaken for a first start.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -7,8 +7,6 @@ seconds for a sync, and the leader's first such sync takes over 0.3 s longer tha
 leadership may change once.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 
 from lock_manager.vendor.nodekit.lifecycle.disk.latency import RecentLatency

@@ -15,8 +15,6 @@ The reserve does not help against `RLIMIT_FSIZE`, so writes block until that lim
 fsync that fails for lack of space counts as a disk failure.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lock_manager.storage.tables import SNAPSHOT_CHUNK_BYTES

@@ -4,8 +4,6 @@ At startup, an error prints one line to stderr and the process exits with status
 `StoreFailedError` halts the node.
 """
 
-from __future__ import annotations
-
 
 class StoreError(Exception):
     """The data directory cannot be used. The message names the directory and the cause."""

@@ -1,7 +1,5 @@
 """The identity of the node that owns a data directory."""
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.storage.errors import CorruptStoreError

@@ -30,8 +30,6 @@ Snapshots:
   `core.locks.snapshot.SnapshotReader` uses the defaults of the later fields.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 

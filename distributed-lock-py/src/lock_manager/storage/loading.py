@@ -1,7 +1,5 @@
 """Creating, connecting to and verifying the files of a store."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 The work is done in small steps, so that a large snapshot does not delay requests or peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Opening a data directory at startup."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from contextlib import ExitStack

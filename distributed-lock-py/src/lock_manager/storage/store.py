@@ -11,8 +11,6 @@ commits it inline. It does so in the iteration after the write was submitted. By
 have been sent to the followers, whose disks work in parallel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -8,8 +8,6 @@ Most commits append a single entry. These use one statement and do not update th
 entries are validated by their consecutive indexes and commit numbers instead.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ The request is the handshake of a short-lived peer link, and the response is the
 message. Both sides therefore prove that they have the cluster secret without sending it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

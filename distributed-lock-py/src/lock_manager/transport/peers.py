@@ -7,8 +7,6 @@ never corrupted, and they stay in order within one link.
 A peer is identified by its position, which is also its Raft ID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

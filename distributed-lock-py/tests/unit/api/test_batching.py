@@ -1,7 +1,5 @@
 """Tests that a batch waits only while requests keep arriving, and never on a timer."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchGate

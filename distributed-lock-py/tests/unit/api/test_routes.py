@@ -1,7 +1,5 @@
 """Tests of the HTTP handlers, using the real HTTP server and a fake node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Mistakes in a request for locks are reported without contacting the cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 import lock_manager

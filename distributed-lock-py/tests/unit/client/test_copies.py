@@ -1,7 +1,5 @@
 """Tests of forking, copying, pickling and constructing the client's public objects."""
 
-from __future__ import annotations
-
 import copy
 import multiprocessing
 import pickle

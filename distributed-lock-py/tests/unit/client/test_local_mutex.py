@@ -1,7 +1,5 @@
 """Tests that `LocalMutexes` admits tasks one at a time, in arrival order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

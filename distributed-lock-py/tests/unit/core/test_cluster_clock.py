@@ -4,8 +4,6 @@
 local time and returns the cluster time.
 """
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

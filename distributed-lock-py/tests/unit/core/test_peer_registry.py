@@ -5,8 +5,6 @@ name and store ID to its position. `validate` returns the reason for rejecting a
 `None` to accept it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.config import parse

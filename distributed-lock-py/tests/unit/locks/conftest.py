@@ -1,7 +1,5 @@
 """Fixtures for the lock state machine tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_support.machine_driver import MachineDriver

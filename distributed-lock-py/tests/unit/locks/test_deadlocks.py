@@ -3,8 +3,6 @@
 In lock arguments, `a` is exclusive, `a:s` is shared, and `s:1/2` is one of two permits.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of values, minimum hold times and the view of a lock that watches compare."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.locks import views

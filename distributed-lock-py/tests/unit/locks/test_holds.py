@@ -4,8 +4,6 @@ They cover guarantees 1, 2 and 4 in docs/guarantees.md. In lock arguments, `a` i
 is shared, and `a:2/3` is two of three permits.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.locks import snapshot, views

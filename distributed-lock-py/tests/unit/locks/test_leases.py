@@ -4,8 +4,6 @@
 delay keeps a lock unavailable for a while after a lease on it expires.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.locks.replies import (
     LockBusy,
     Renewed,

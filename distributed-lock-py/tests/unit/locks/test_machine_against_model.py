@@ -1,7 +1,5 @@
 """A property test that compares the lock state machine with the reference model."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

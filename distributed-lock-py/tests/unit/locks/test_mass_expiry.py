@@ -4,8 +4,6 @@ Each log entry expires only a limited number of leases. The remaining holds are 
 later entry expires them, and no client may observe an overdue hold.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.locks import machine, views

@@ -5,8 +5,6 @@ The guarantees are in docs/guarantees.md. In lock arguments, `a` is exclusive, `
 sent and the client does not claim it by retrying.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.locks import views
 from lock_manager.core.locks.replies import (
     Acquired,

@@ -1,7 +1,5 @@
 """Tests of backups, and of the fencing tokens after a restore or a recovery."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a retry gets the original reply and changes nothing (guarantee 5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.locks.replies import (

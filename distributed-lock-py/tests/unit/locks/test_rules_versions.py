@@ -1,7 +1,5 @@
 """Tests that log entries keep the effect that they had in the release that wrote them."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.locks.commands import RULES_VERSION, Batch, Keepalive, RaiseTokens, Revoke

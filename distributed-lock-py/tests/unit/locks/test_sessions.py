@@ -1,7 +1,5 @@
 """Tests of numbered requests and of the reply cache's limits (guarantee 5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.locks import dedup

@@ -3,8 +3,6 @@
 In lock arguments, `a` is exclusive, `a:s` is shared, and `a:1/3` is one of three permits.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

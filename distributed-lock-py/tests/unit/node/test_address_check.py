@@ -1,7 +1,5 @@
 """Tests of the startup warnings about unreachable addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.config import parse

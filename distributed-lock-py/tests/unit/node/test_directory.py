@@ -1,7 +1,5 @@
 """Tests of a node's decision about its data directory (guarantee 10)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

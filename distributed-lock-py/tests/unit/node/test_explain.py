@@ -1,7 +1,5 @@
 """Tests for the log lines that describe the results of requests."""
 
-from __future__ import annotations
-
 from lock_manager.core.locks.replies import Deadlock
 from lock_manager.node.explain import describe_reply
 

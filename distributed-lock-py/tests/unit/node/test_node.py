@@ -1,7 +1,5 @@
 """Tests of `LockNode` in a single-node cluster, with a real store and no peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

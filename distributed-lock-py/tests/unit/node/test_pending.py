@@ -4,8 +4,6 @@ The inbox holds requests that have not been proposed yet. A request is abandoned
 disconnects. A ticket identifies a request that waits in a lock's queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

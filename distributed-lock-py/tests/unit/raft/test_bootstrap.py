@@ -1,7 +1,5 @@
 """Tests that bootstrapping needs every initial member and never replaces an existing cluster."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

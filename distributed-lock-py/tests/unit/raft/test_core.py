@@ -1,7 +1,5 @@
 """Tests of `RaftCore` through its public interface: which effects it emits, and when."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that invalid peer messages neither crash the core nor violate its invariants."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of `RaftLog`: terms, conflict hints, writes and durability."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests of the pacing of followers that a commit does not need."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 The cores run on a virtual clock with seeded delays, so the results are deterministic.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of the leader's choice of the snapshot that it sends."""
 
-from __future__ import annotations
-
 import pytest
 
 from lock_manager.core.raft import AppendReply, InstallSnapshot, RaftCore

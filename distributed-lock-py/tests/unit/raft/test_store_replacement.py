@@ -1,7 +1,5 @@
 """Tests of the checks that keep a replaced store from deciding anything (guarantee 10)."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerRegistry

@@ -7,8 +7,6 @@ rolled back that counter, the store may instead load exactly the state after an 
 Set `DAMAGE_EVERY=64` to try every 64th byte instead of a sample. `DAMAGE_EVERY=1` takes hours.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

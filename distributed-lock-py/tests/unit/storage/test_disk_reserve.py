@@ -4,8 +4,6 @@ The reserve is a file that holds space for use when the disk is full. `DiskReser
 whether the disk counts as full.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

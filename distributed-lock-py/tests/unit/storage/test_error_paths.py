@@ -4,8 +4,6 @@ Random damage usually breaks a checksum first. These tests also remove whole row
 but inconsistent ones, as a disk does that loses a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Iterator

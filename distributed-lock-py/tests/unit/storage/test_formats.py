@@ -36,8 +36,6 @@ shared lock `a`, upgraded it with the requests `second` and `third`, and withdra
 Do not regenerate these files. Any new format must be able to read these exact bytes.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

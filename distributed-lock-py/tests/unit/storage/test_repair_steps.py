@@ -1,7 +1,5 @@
 """Tests of creating, rewriting and shrinking a store, including crashes between the steps."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the store returns everything it acknowledged, or else fails with a clear error."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

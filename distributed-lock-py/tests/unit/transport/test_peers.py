@@ -1,7 +1,5 @@
 """Tests of the peer transport over real sockets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The evaluation of acks, nacks and extensions: which message an ID means, and the verdict."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """The counters from which a queue's backlog is explained (see `diagnosis.py`)."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 
 from msgspec import Struct

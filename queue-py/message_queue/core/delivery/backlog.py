@@ -11,8 +11,6 @@ A message leaves the backlog when it is about to be delivered or a request refer
 gets an entry or becomes part of an in-flight batch.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right, insort
 from collections import deque

@@ -15,8 +15,6 @@ A full queue skips expired copies without needing space, so its retention also b
 log. Converting the retention into a TTL would cost an entry in memory for every copy.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5
 

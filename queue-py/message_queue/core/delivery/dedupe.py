@@ -7,8 +7,6 @@ The IDs themselves are in the index of every replica (see `message.DedupeMark`).
 succeeds even if the queue is full, because its original may be the message that filled the queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from hashlib import blake2b
 from operator import attrgetter

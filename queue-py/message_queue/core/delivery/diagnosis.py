@@ -12,8 +12,6 @@ A cause never names a group. A group's ID is application data, and a token that 
 messages can read the cause.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 from operator import attrgetter, itemgetter

@@ -5,8 +5,6 @@ table takes about 30 bytes for each digest, and grows by one bucket at a time (l
 Litwin 1980).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from struct import Struct
 from typing import Final

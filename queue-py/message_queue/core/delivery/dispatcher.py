@@ -5,8 +5,6 @@ that option, because their handlers run concurrently. The group's next message b
 after the ack of its predecessor has committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice, takewhile
 from operator import attrgetter

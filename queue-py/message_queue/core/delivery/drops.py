@@ -1,7 +1,5 @@
 """Records of confirmed messages that were removed although no consumer acked them."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from msgspec import Struct

@@ -7,8 +7,6 @@ An ID has room for only the low 24 bits of its epoch. The tag also distinguishes
 those bits are equal.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from message_queue.core.ids import SEQ_BITS, TAG_SHIFT, pack_lsn, tag_lsn, unpack_lsn

@@ -9,8 +9,6 @@ message into a `MessageEntry`, and an expired lease converts all of them. Redeli
 implemented only once, for entries. Messages with a group, a delay or a TTL are never in a batch.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator, Sequence

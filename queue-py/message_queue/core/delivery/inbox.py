@@ -1,7 +1,5 @@
 """The receiving side of the transfers from topics. `topics.py` describes the protocol."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping
 from functools import partial

@@ -5,8 +5,6 @@ count as an attempt, but its number is not reused. Otherwise a repeated release 
 message from the next consumer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from message_queue.core.delivery.dispatcher import Dispatcher

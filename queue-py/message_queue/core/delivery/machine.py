@@ -18,8 +18,6 @@ A change is batched until the node calls `take_batch`, and then proposed until i
 A draft is a log entry that has no sequence number yet.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain

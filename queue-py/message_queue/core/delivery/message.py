@@ -23,8 +23,6 @@ other fields. Replication treats both as opaque. The put's log sequence number (
 message, and the message is held until its removal commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum, StrEnum
 from functools import lru_cache

@@ -7,8 +7,6 @@ A partition remembers at least its 256 most recently moved messages, and up to 2
 produced consecutively.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

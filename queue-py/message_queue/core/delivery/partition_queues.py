@@ -19,8 +19,6 @@ expiry or purge first moves a message to SETTLING. The caller then stores the re
 delivered while the outcome of its ack is unknown.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 

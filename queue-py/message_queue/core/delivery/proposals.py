@@ -6,8 +6,6 @@ the results to report when those entries commit.
 Consecutive produce requests for one queue are combined, and so are consecutive removals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, final
 

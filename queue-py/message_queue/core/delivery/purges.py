@@ -1,7 +1,5 @@
 """The removal of all messages of a queue, in slices that block the event loop only briefly."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import groupby, islice
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """The in-memory state of one queue: its messages, groups and waiting consumers."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import chain

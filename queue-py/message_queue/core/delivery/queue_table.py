@@ -5,8 +5,6 @@ message means creating an entry for it. Messages are identified by their log seq
 The package docstring describes the three representations.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice

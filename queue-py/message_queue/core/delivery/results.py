@@ -4,8 +4,6 @@ A result states what happened. `api/responses.py` chooses the status and builds 
 Results never leave the leader, so they are not part of the peer protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import final

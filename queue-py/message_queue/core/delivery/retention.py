@@ -4,8 +4,6 @@ Only an entry can have a timer. For a backlog, this module tracks when the oldes
 and converts the message to an entry at that time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from message_queue.core.delivery.backlog import IndexEntry

@@ -9,8 +9,6 @@ delivery and is shared with the followers. A client that reconnects, or a node t
 forwarded consume, uses the ticket to revoke the deliveries that it has not received.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

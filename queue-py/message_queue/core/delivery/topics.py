@@ -27,8 +27,6 @@ subscriber keeps all later entries on disk, even those that it skips. Only the d
 memory limit and the queue's retention bound the messages that are pending for a full subscriber.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Final

@@ -17,8 +17,6 @@ partition are named in its own seal (see `Quorum`), so nodes with different ring
 elect two leaders for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 

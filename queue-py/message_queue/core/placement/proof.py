@@ -8,8 +8,6 @@ Without this rule, a unanimous election would seal C's state, and the message wo
 the volumes return.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 

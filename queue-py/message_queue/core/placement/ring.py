@@ -9,8 +9,6 @@ identified by their position in the member list instead of their address, so a n
 partitions behind a proxy or at a new address.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from functools import lru_cache

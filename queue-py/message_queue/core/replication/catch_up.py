@@ -4,8 +4,6 @@ The leader repeats its seal until the follower replies. The follower keeps the f
 work only shrinks. The records that it misses meanwhile follow in another, shorter round.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from message_queue.core.messages import (

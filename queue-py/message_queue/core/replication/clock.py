@@ -16,8 +16,6 @@ booted.
 A node logs cluster time periodically while it holds any message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from message_queue.core.messages import ClockRecord

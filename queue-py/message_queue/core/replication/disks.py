@@ -10,8 +10,6 @@ If it is not dispensable, nothing changes hands, and a full disk makes the leade
 messages. No safety property depends on these rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

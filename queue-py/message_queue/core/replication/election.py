@@ -27,8 +27,6 @@ record that lists such a put, the election cannot distinguish it from a void one
 An election transfers 260 KB for a million messages that were acked in random order.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from itertools import islice
 

@@ -19,8 +19,6 @@ leads. To avoid that wait after a power failure, a node connects back to a resta
 immediately, sends it a heartbeat, and resends its election requests on the new link.
 """
 
-from __future__ import annotations
-
 from message_queue.core.messages import (
     EpochRecord,
     Heartbeat,

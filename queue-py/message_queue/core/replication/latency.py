@@ -5,8 +5,6 @@ No lease depends on these measurements, so a wrong one can only cost time.
 Leases keep their fixed length, which limits the round-trip time to about 300 ms.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_WRITE_MS: Final = 10_000

@@ -18,8 +18,6 @@ Learners are followers that do not count toward a majority. They copy the partit
 seal names them as replicas, so the move itself takes no longer than an election.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass

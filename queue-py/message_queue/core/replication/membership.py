@@ -23,8 +23,6 @@ Stoppable Paxos (Lamport et al. 2008). A released replica keeps only its epoch a
 current replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 
 import msgspec

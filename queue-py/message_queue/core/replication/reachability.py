@@ -5,8 +5,6 @@ missing replies to heartbeats reveal the failure. The results decide where reque
 soon they fail. No safety property depends on them.
 """
 
-from __future__ import annotations
-
 from message_queue.core.replication.step import Step
 
 

@@ -21,8 +21,6 @@ the transitions between roles, and the follower. A follower accepts:
 No reply is sent before the state that it reports is durable (see `Step.defer`).
 """
 
-from __future__ import annotations
-
 from message_queue.core.messages import (
     Append,
     AppendRecord,

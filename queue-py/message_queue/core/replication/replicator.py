@@ -5,8 +5,6 @@ state and returns `Effects`. `now_ms` is the node's monotonic clock in milliseco
 time. Nothing in this module blocks, reads a clock or uses unseeded randomness.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, assert_never

@@ -13,8 +13,6 @@ Nothing has to be kept for replicas that are down, and a lost record costs only 
 partition's *settings* are key-value pairs, of which a merge keeps the value with the highest LSN.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import assert_never
 

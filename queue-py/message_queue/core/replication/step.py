@@ -24,8 +24,6 @@ durable or halts the node.
 The rest of the module holds what all roles share: `Quorum`, `ReplicaPlacement`, `Peer` and `Step`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, final

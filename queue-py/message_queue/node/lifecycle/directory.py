@@ -1,7 +1,5 @@
 """The queue's part of the lifecycle's decision: what a node reports, and what counts as proof."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

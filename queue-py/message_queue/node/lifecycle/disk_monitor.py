@@ -3,8 +3,6 @@
 A disk is *stalled* if a write or a read has taken 1 s. Its node then hands over its partitions.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The queue's examination and salvage for the `doctor` command."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The steps between reading a node's log and starting its replication core."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -11,8 +11,6 @@ rules of elections, so an interrupted bootstrap needs no operator.
 A node that is copying is not ready, but it serves requests, because it may already lead partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

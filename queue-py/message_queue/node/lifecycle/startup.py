@@ -4,8 +4,6 @@ A node does not open a damaged or outdated log until all its partitions are prov
 `core/placement/proof.py`). It then withdraws its votes in place, and copies only what it lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """The serial processing of the pages in which partitions are copied between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final

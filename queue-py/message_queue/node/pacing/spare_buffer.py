@@ -11,8 +11,6 @@ A node has the same spare followers for all partitions that can commit without t
 have a buffer of their own, because forwarded requests would otherwise flush them early.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final

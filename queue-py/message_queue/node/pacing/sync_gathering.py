@@ -6,8 +6,6 @@ others wait for that sync and then for their own. The node therefore waits brief
 that have been sending regularly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

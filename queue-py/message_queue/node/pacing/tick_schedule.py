@@ -3,8 +3,6 @@
 A *tick* runs the timers of the replication core or of a partition's leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -16,8 +16,6 @@ On 256 queues, a message also takes four times as many Python calls, since it is
 with its own dedupe mark.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

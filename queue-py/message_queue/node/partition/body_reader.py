@@ -5,8 +5,6 @@ A *put* is the log record that stores a message, and its log sequence number (LS
 its waiting messages that have no group, delay or TTL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Coroutine, Sequence

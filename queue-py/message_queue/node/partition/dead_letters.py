@@ -27,8 +27,6 @@ Like a lease, a nack is not durable. Its reason becomes durable with the note in
 leader changes before that, the dead letter has no reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """The log lines and counters for messages that were dropped without an ack."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

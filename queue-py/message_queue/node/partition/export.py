@@ -4,8 +4,6 @@ An export changes nothing and depends on no state at the leader. Pages follow th
 which every replica shares, so the next page can come from another leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """A leader's responses to requests that only look at its queues: statistics and peeks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import islice
 from operator import attrgetter

@@ -4,8 +4,6 @@ The delays of nacks are shared in the same way. Making either durable would cost
 delivery. The price is that a crash may repeat the last deliveries and fail to count an attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from message_queue.node.partition.partition_leader import PartitionLeader

@@ -1,7 +1,5 @@
 """Limits on the memory that messages may use."""
 
-from __future__ import annotations
-
 import platform
 import sys
 from collections.abc import Iterable

@@ -11,8 +11,6 @@ An operation that was proposed but misses `COMMIT_TIMEOUT_S` fails with `"defini
 has that deadline for each slice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

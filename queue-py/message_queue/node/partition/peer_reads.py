@@ -1,7 +1,5 @@
 """The reading of pages of puts for peers that are copying a partition."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

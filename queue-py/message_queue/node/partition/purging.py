@@ -9,8 +9,6 @@ until it has received and stored the position. After the subscription has ended 
 or deletion in the partition removes the position.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

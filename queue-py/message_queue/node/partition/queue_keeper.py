@@ -10,8 +10,6 @@ Earlier releases stored references without the mark. A new leader keeps their qu
 A backup contains the marks, so a restore creates only the queues that may have been forgotten.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ Python counts container objects to schedule one, and does not count messages. Wi
 collection, each handover would leave another copy of the partition's state in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Final

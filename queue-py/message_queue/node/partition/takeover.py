@@ -6,8 +6,6 @@ need a rule for each operation that meets a missing entry, and a produce needs a
 any case.
 """
 
-from __future__ import annotations
-
 import logging
 
 from message_queue.core.delivery.backlog import IndexChunk

@@ -12,8 +12,6 @@ admits it and assigns it a new position.
 Otherwise, the node is one of the initial members, and its position is its index in `--peers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

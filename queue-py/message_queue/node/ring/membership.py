@@ -10,8 +10,6 @@ Addresses are used only to connect, so changing them needs no quorum. Nodes exch
 links and through `POST /peer/join`, and store them in `ring.json`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -5,8 +5,6 @@ attempt therefore carries a unique number in its `Ticket`. If the sender gives u
 sends a `Revoke` with that number by whichever route works, and the leader releases the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

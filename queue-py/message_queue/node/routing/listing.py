@@ -9,8 +9,6 @@ partition has no reachable leader after `RETRY_FOR_S`. An unconfigured queue is 
 holds messages or until its leader changes, because mistyped names would otherwise stay forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The IDs and addresses of the cluster's nodes, and which of them have stopped responding."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Set
 from itertools import filterfalse

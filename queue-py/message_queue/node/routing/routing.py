@@ -28,8 +28,6 @@ Only an unknown outcome can break the order. Awaited operations are not ordered,
 blocks nothing. A node that is cut off from the majority rejects waiting operations immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -6,8 +6,6 @@ starts at the stored progress or at the beginning of the log, and each subscribe
 moves it to where its predecessor stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_right

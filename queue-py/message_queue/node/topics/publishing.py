@@ -12,8 +12,6 @@ Release 0.5.0 stored some entries with *deferred* matches. Each of those runs ag
 filter when a transfer or a backup reads the entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ A topic can have a thousand subscribers. Sending to all of them at once would bl
 and overflow the peer connections for so long that the node loses its leader leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The table of the SNS actions, including those that are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Final

@@ -5,8 +5,6 @@ that does not exist here, such as tracing or HTTP delivery. They are validated, 
 so that infrastructure code can set them, but have no effect. See also `protections`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

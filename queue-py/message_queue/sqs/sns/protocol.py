@@ -1,7 +1,5 @@
 """The query protocol of SNS, which encodes lists, maps and errors differently from that of SQS."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ attributes as if it had been sent to the queue. Any other subscription receives 
 The core therefore builds no envelope.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

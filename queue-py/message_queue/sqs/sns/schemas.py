@@ -1,7 +1,5 @@
 """The parameters of the SNS actions. Unknown fields are ignored, as they are for SQS."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from message_queue.sqs.schemas import AttributeValues

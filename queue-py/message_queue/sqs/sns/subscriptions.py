@@ -1,7 +1,5 @@
 """The SNS actions that subscribe SQS queues to topics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid5

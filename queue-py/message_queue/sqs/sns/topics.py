@@ -1,7 +1,5 @@
 """The SNS actions that create, list, configure, tag and delete topics."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final

@@ -21,8 +21,6 @@ reports that its directory is outdated.
 On overlayfs, `chown` makes a directory count as a copy, so the node waits for its peers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

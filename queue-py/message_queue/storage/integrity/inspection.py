@@ -1,7 +1,5 @@
 """The read-only examination of a data directory, which precedes every start."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final, NamedTuple

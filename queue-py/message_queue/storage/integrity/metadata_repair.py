@@ -5,8 +5,6 @@ its peers, and can do without the others. A damaged file is therefore set aside,
 continues as if it were missing.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ compaction moves them to `quarantine/`. The replicas become complete, but not vo
 copy from a leader if one exists, and otherwise merge their records with all other replicas.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -8,8 +8,6 @@ Unlike recovery, a running node still has its state in memory, so it withdraws o
 cannot read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 Nothing happens unless a step in `steps.py` causes it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The steps and expectations of a scenario, as listed in `tests/scenarios/run.py`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from message_queue.core.messages import (

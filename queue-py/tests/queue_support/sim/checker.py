@@ -1,7 +1,5 @@
 """The simulation harness for the replication core: clients, invariants and final checks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from message_queue.core.messages import (

@@ -8,8 +8,6 @@ In a calm run, no node fails. A message that is being processed must then never 
 another consumer, unless its process hangs or dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

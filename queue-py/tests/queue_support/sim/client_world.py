@@ -7,8 +7,6 @@ A program consists of one simulated process for its event loop and one for each 
 thread. It can block only its event loop (`block`), hang completely (`hang`) or die (`die`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """A simulated node that runs the real replication core with minimal storage and delivery."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

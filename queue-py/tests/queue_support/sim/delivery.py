@@ -4,8 +4,6 @@ It connects them as `node/partition/partition_leader.py` does, but with one batc
 time. The clients use long polls, dedupe IDs, groups, delays, priorities, nacks and receipts.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

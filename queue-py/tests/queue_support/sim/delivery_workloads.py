@@ -4,8 +4,6 @@ They use `/stream` and HTTP directly and never retry, so they know the outcome o
 Each workload has its own queues. Call `prepare`, then `run` during the faults, and then `check`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

@@ -9,8 +9,6 @@ breaks. A disk keeps everything that was written if its process dies, and only w
 the power fails.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence

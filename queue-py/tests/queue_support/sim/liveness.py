@@ -1,7 +1,5 @@
 """The queue's part of `testkit.sim.liveness`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing
 

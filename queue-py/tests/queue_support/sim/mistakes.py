@@ -1,7 +1,5 @@
 """The queue's part of `testkit.mistakes`. Each key is a queue, and each value is a message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Set
 from functools import partial

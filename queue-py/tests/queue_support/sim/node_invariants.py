@@ -1,7 +1,5 @@
 """The invariants of complete nodes, which the simulations check while they run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from message_queue.node.node import QueueNode

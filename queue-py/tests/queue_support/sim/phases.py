@@ -8,8 +8,6 @@ The operator is aggressive too: it may erase a machine as soon as any node knows
 finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final

@@ -4,8 +4,6 @@
 `make sim SERVICE=queue SEED=7` replays a run.
 """
 
-from __future__ import annotations
-
 from queue_support.sim.checker import StoppingHarness
 from queue_support.sim.core_node import through_codec
 from testkit.sim import (

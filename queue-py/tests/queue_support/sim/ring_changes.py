@@ -5,8 +5,6 @@ to random nodes. A name identifies a machine. The machine receives a position ea
 admitted, and positions are never reused.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from message_queue.core.messages import RING_PARTITION, Member, Membership

@@ -1,7 +1,5 @@
 """A simulated cluster of complete nodes for tests that script each request and fault."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ stored twice or delivered after its ack. The clients in `delivery_workloads.py` 
 streams, redeliveries, dead letters and topics. The nodes' invariants are checked throughout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from functools import partial

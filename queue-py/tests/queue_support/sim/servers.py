@@ -4,8 +4,6 @@ Each machine runs `server.start_node`, with its HTTP server, streams, peer links
 files. This is slower than `full_node.py`, which replaces the peer links and has no server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """The checker for the messages that one subscriber of a topic has received."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Workers and producers that run in the background of a simulated world."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import count

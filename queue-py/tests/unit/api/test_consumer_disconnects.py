@@ -4,8 +4,6 @@ The HTTP server is real and the node is fake. The node holds requests for the qu
 test completes them. The queue `ready` always has a message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Forms of the SQS query protocol are decoded as the standard library decodes them."""
 
-from __future__ import annotations
-
 from urllib.parse import parse_qsl, urlencode
 
 import pytest

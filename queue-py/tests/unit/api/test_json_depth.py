@@ -1,7 +1,5 @@
 """Tests of JSON body decoding, and of the depth limit that is checked by counting brackets."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of `GET /overview`, which merges the top queues of all nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

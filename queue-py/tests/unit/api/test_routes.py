@@ -3,8 +3,6 @@
 The server parses common requests itself (the fast path) and passes all others to aiohttp.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that acks from several streams are combined without being reordered."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

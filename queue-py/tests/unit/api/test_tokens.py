@@ -1,7 +1,5 @@
 """Tests of token authentication and permissions."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 from pathlib import Path

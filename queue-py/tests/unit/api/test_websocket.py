@@ -1,7 +1,5 @@
 """Tests of the WebSocket frame parser, with fragmented and invalid input."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

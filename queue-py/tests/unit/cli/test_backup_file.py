@@ -1,7 +1,5 @@
 """Tests of how a backup file stores nack reasons."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from pathlib import Path
 

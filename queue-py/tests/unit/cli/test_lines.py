@@ -1,7 +1,5 @@
 """Tests of how `send --lines` splits its input."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `status --safe_to_stop`."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner, Result
 

@@ -1,7 +1,5 @@
 """Tests of when the links of a client send their collected items."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of which endings of a job count as a failed attempt, and of the delay that follows."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

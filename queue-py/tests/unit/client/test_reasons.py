@@ -1,7 +1,5 @@
 """Tests of the reasons that the client derives from exceptions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that `QueueClient` sends values unchanged, or raises an error that names the argument."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import pickle

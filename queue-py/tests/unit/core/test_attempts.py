@@ -5,8 +5,6 @@ delivery. A prefetching client reports the start of work with `Extend.begun`. A 
 if its last lease expired and one more failure would dead-letter it.
 """
 
-from __future__ import annotations
-
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import (
     MAX_LEASE_MS,

@@ -6,8 +6,6 @@ holds all stored fields except the body.
 The property tests cover the same paths randomly. These cases are deterministic.
 """
 
-from __future__ import annotations
-
 from array import array
 
 import msgspec

@@ -4,8 +4,6 @@ An incarnation is a number that increases each time a node starts. A peer's hear
 show that the peer knows this node.
 """
 
-from __future__ import annotations
-
 from message_queue.core.messages import Heartbeat
 from message_queue.core.placement.membership import initial_ring
 from message_queue.core.replication import ReplicationConfig, Replicator

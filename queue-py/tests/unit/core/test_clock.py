@@ -1,7 +1,5 @@
 """Tests for cluster time: its rate, jumps, and time missed while nodes were stopped."""
 
-from __future__ import annotations
-
 from message_queue.core.messages import ClockRecord, Heartbeat
 from message_queue.core.replication import ReplicationConfig, Replicator
 from message_queue.core.replication.clock import (

@@ -3,8 +3,6 @@
 Each operation has an integer token, under which the harness returns its response.
 """
 
-from __future__ import annotations
-
 from message_queue.api.responses import render_optional
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.machine import PartitionMachine

@@ -4,8 +4,6 @@ Messages are identified by their log sequence number (LSN), and waiting consumer
 `drain()` returns the pending (grants, removals).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from message_queue.core.delivery.message import (

@@ -1,7 +1,5 @@
 """Tests of the hash table behind the dedupe window."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

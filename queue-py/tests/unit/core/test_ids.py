@@ -1,7 +1,5 @@
 """Tests for message IDs and batch receipts: valid ones round-trip and all others are rejected."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ An in-flight batch represents consecutive messages that were leased together. Me
 identified by their log sequence number (LSN). `drain()` returns the pending (grants, removals).
 """
 
-from __future__ import annotations
-
 from array import array
 
 from message_queue.core.delivery.in_flight import (

@@ -4,8 +4,6 @@ Each operation has an integer token, which identifies its response. Messages are
 log sequence number (LSN). A draft is a log entry that has no sequence number yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ A position is the number that permanently identifies a node. A joint quorum need
 the old and the new replicas while a partition moves.
 """
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -3,8 +3,6 @@
 A receipt has the form "epoch.attempt", where the epoch is the term of the leader that issued it.
 """
 
-from __future__ import annotations
-
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import (
     MessageEntry,

@@ -4,8 +4,6 @@ A put stores a message, which is held until an ack removes it. The context lists
 was ever stored.
 """
 
-from __future__ import annotations
-
 from message_queue.core.messages import Ack, Put
 from message_queue.core.replication.state import RecordSet
 

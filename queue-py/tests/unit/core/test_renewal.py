@@ -4,8 +4,6 @@ An epoch is one leader's term, and a seal is the state that starts it. Each item
 `HeartbeatReply.refused` is (partition, requested epoch, current epoch).
 """
 
-from __future__ import annotations
-
 from message_queue.core.messages import (
     MAX_NODES,
     AppendRecord,

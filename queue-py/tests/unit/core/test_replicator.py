@@ -4,8 +4,6 @@
 messages that the tests construct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from message_queue.core.messages import (

@@ -1,7 +1,5 @@
 """Tests for the hash ring: stable hashes, even load, and little movement on a join."""
 
-from __future__ import annotations
-
 from statistics import pstdev
 
 import pytest

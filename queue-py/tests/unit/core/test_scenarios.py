@@ -1,7 +1,5 @@
 """Tests that replay the files in `tests/scenarios`, and tests of the scenario runner."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the tags in message IDs, their UUID form, and the marks that tagged epochs combine."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import msgspec

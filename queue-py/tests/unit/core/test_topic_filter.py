@@ -1,7 +1,5 @@
 """Tests of the filters with which a subscription selects a topic's messages."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of leasing several messages of one group together."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

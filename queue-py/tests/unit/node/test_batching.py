@@ -4,8 +4,6 @@ The leader calls `should_wait` once per event loop iteration, with the batch's n
 and its size in bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from types import SimpleNamespace

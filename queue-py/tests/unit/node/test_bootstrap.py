@@ -3,8 +3,6 @@
 The ring is the versioned list of members, and a position is a node's permanent number in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Tests of the retry delay for moving dead letters."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from message_queue.node.partition.dead_letters import next_pause_s

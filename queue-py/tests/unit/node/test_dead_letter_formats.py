@@ -1,7 +1,5 @@
 """Tests that a new leader resumes from each stored format of notes and dead letters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of how `--queues_file` is read."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the log lines that explain leader changes, elections and commits."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -5,8 +5,6 @@ After an election, the node restores the partition's messages from its log and b
 fake replication core by hand. The disk is real.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ An LSN (log sequence number) identifies a message. A run is a sequence of messag
 LSNs that share their metadata.
 """
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

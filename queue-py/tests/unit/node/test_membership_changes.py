@@ -1,7 +1,5 @@
 """Tests of how a node stores changes to the ring (the versioned member list) and to addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -5,8 +5,6 @@ their source), and rejections when disk or memory is full. Setting `keep_bodies`
 a lack of memory, so that new messages are stored only on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

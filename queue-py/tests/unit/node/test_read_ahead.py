@@ -4,8 +4,6 @@ Setting `keep_bodies` to False simulates a lack of memory, so that new bodies ar
 disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of ordering, retries and cancellation in the router while leadership changes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

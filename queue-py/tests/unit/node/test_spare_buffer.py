@@ -1,7 +1,5 @@
 """Tests of when the appends for spare followers are sent, and of how they are merged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

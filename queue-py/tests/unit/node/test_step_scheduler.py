@@ -4,8 +4,6 @@ A step is the processing of one input, such as an incoming frame. `at_end` defer
 the current step ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of when a node's log waits for the waves of further leaders."""
 
-from __future__ import annotations
-
 import pytest
 
 from message_queue.node.pacing import sync_gathering

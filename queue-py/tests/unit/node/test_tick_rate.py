@@ -3,8 +3,6 @@
 A tick runs the core's timers. After a change, the node ticks often for a settling period.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

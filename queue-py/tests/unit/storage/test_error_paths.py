@@ -1,7 +1,5 @@
 """Tests of failed reads, writes and syncs, and of invalid files that have valid checksums."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -6,8 +6,6 @@ node, and also records the CRC of each segment. `format_salvaged_log.tar.xz` is 
 single node that has salvaged 92 of its 100 messages.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

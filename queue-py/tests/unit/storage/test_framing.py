@@ -3,8 +3,6 @@
 Damage is called torn if no valid frame follows it, as after an interrupted write.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from message_queue.storage.segments import (

@@ -3,8 +3,6 @@
 The tests use partition 7. A span is an inclusive range of records: (epoch, first, last).
 """
 
-from __future__ import annotations
-
 from array import array
 
 from message_queue.core.delivery.message import MessageMeta, encode_meta

@@ -1,7 +1,5 @@
 """Tests for `SegmentLog`: ordering, group commit, segment rotation and disk failures."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

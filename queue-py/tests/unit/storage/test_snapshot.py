@@ -4,8 +4,6 @@ A partition is withdrawn, and gets the status RECOVERING, when recovery finds th
 records may be lost.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ partition's whole state. A partition is withdrawn, and gets the status RECOVERIN
 records may be lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest import mock

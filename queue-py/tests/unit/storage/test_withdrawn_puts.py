@@ -1,7 +1,5 @@
 """Tests for the puts that a replica remembers after it has lost their bodies."""
 
-from __future__ import annotations
-
 from message_queue.core.messages import Ack
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet

@@ -1,7 +1,5 @@
 """Tests for the queue's peer links: ordering, batching, rejection, loss and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Sequence

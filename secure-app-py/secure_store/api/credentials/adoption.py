@@ -7,8 +7,6 @@ Orphan tokens would also let a static token retire, but no tokens file would lim
 single revocation would reach them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

@@ -15,8 +15,6 @@ needs a permission of its own rather than `admin` on `tokens`. A login consumes 
 ID and creates the token in one record.
 """
 
-from __future__ import annotations
-
 import secrets
 import uuid
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The native routes for AppRoles and login."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

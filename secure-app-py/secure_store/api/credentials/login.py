@@ -1,7 +1,5 @@
 """AppRole login, with its limit on failures. The native API and the Vault API share it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

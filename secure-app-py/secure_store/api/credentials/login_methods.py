@@ -1,7 +1,5 @@
 """The token settings and the storage helpers that AppRoles and JWT roles share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 

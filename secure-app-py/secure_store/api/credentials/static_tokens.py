@@ -1,7 +1,5 @@
 """The report of where a static token remains valid after its descendants were revoked."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

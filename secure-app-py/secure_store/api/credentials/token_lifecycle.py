@@ -13,8 +13,6 @@ authentication never has to check the expiry of ancestors. Tokens from `POST /to
 renewable by default, because existing programs rely on their TTL.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Handlers for the native token routes. An *accessor* is the public identifier of a token."""
 
-from __future__ import annotations
-
 import asyncio
 from heapq import nsmallest
 from operator import attrgetter

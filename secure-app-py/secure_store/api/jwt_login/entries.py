@@ -4,8 +4,6 @@ A Kubernetes mount has the same entries as a JWT mount. Its roles bind the claim
 namespace and service account.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

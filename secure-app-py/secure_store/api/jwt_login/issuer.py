@@ -7,8 +7,6 @@ A proxy only relays the TLS connection, so it can neither replace the keys nor r
 Plain HTTP is allowed only on loopback, and never uses the proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import Annotated, Any, NamedTuple, TypeVar

@@ -4,8 +4,6 @@ The key decides which algorithms are acceptable, and the JWT's header only choos
 (RFC 8725, sections 3.1 and 3.2). All are asymmetric, so no stored data can sign a JWT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache

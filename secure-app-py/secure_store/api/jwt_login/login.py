@@ -4,8 +4,6 @@ Unlike a secret ID, a signature cannot be guessed. Failures are therefore not th
 misconfigured job cannot slow down the other jobs at its address.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

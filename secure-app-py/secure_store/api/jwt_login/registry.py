@@ -8,8 +8,6 @@ Writes are planned in the order of their submission. Each operation here reads a
 waiting in between, so a version check cannot match an entry that was deleted and created again.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterator

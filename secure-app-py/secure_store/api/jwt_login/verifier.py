@@ -8,8 +8,6 @@ value of the claim that has failed, because it may be personal data and the log 
 Neither receives the JWT itself or the values that a JWT role expects.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass, field

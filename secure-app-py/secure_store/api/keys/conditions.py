@@ -1,7 +1,5 @@
 """Conditional requests (RFC 9110, section 13). A key's `ETag` is its version number."""
 
-from __future__ import annotations
-
 import re
 
 from multidict import MultiMapping

@@ -3,8 +3,6 @@
 `core/keyspace/large_values.py` defines their stored form.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import zlib

@@ -11,8 +11,6 @@ A value with many elements is parsed in a separate process, because it would blo
 for up to 300 ms.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Awaitable, Callable

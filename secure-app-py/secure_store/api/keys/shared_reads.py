@@ -1,7 +1,5 @@
 """Sharing of one slow read among the requests that need the same value."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

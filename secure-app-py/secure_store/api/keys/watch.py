@@ -13,8 +13,6 @@ If the token's `read` rules hide any key below the prefix, the `id` ends with th
 reveals a change of scope between two connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque

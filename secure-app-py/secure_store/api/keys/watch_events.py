@@ -1,7 +1,5 @@
 """The events that `GET /watch` sends for the changes in a log record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 

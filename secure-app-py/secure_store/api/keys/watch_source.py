@@ -1,7 +1,5 @@
 """The handler of `GET /watch`, and the access of one watch to the node's data and audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from aiohttp import web

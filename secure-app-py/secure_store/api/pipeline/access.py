@@ -4,8 +4,6 @@ The *principal* is the identity and roles that a request's token stands for. A *
 the token and error conventions of a route that emulates another product, such as Vault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

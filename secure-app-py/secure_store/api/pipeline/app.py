@@ -12,8 +12,6 @@ A read is answered in the event loop iteration that received it. Unusual request
 handlers through aiohttp, which is slower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

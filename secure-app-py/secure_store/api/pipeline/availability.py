@@ -7,8 +7,6 @@ Unlike Vault, a single node needs no initialization by an operator. An empty nod
 requests unless it has evidence that a pair exists.
 """
 
-from __future__ import annotations
-
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.api.pipeline.forwarding import is_always_forwarded, should_forward

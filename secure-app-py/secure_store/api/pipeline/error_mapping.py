@@ -3,8 +3,6 @@
 In a 503 response, `definite` is true if the request certainly had no effect.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from secure_store.api.pipeline.access import not_primary_error

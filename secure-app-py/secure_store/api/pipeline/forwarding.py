@@ -13,8 +13,6 @@ The MAC uses the cluster's token key. It is needed because the HTTP fast path do
 certificates. Both nodes audit the request under one request ID.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Mapping

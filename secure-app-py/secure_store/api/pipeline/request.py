@@ -1,7 +1,5 @@
 """The request and response types that handlers use."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The text of the OpenAPI document that does not come from the schemas."""
 
-from __future__ import annotations
-
 OVERVIEW = """\
 A replicated key-value store for secrets. To send requests from this page, first enter a token under
 **Authentication**. Requests change the store's real data.

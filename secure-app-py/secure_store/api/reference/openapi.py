@@ -1,7 +1,5 @@
 """The definition of a documented route, and the OpenAPI document of the route table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

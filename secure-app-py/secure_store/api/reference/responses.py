@@ -7,8 +7,6 @@ Handlers on the hot path build their JSON by hand. `tests/cluster/test_openapi.p
 responses of a running pair against these schemas.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

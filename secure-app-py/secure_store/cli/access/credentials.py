@@ -1,7 +1,5 @@
 """Options and output that the commands for tokens and AppRoles share."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable

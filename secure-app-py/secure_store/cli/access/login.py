@@ -1,7 +1,5 @@
 """The `login` command."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The `policy` commands: get, list, put, delete and check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `token` commands: create, list, renew, revoke, adopt and bootstrap."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """Conversion of secrets to environment variables."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Reading all secrets in a folder, for `run --prefix` and `export`."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

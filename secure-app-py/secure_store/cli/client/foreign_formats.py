@@ -4,8 +4,6 @@ Importing one would store ciphertext or metadata, possibly over the real secrets
 recognized by the names that its tool always writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

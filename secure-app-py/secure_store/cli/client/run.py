@@ -1,7 +1,5 @@
 """The `run` command, which starts a program with secrets in its environment."""
 
-from __future__ import annotations
-
 import os
 
 import click

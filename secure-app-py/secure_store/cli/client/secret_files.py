@@ -3,8 +3,6 @@
 Error messages name the line but never quote it, because it may contain a secret.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """The commands for single secrets: get, set, list, history, delete, undelete and destroy."""
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -1,7 +1,5 @@
 """The `import` and `export` commands."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

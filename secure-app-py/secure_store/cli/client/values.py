@@ -1,7 +1,5 @@
 """Conversion between stored JSON values and the input and output of commands."""
 
-from __future__ import annotations
-
 import codecs
 import sys
 

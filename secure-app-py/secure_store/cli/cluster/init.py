@@ -4,8 +4,6 @@ The generated commands omit `--require_prepared_dir`, so that deleting the direc
 new pair.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The `members list` command. A pair's members are set by its flags."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `promote` command."""
 
-from __future__ import annotations
-
 import click
 
 from secure_store.cli.common import echo

@@ -1,7 +1,5 @@
 """The store's rules for `status --safe_to_stop`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

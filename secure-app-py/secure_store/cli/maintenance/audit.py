@@ -3,8 +3,6 @@
 An *anchor* is a signed checkpoint of a node's audit log that its peer stores.
 """
 
-from __future__ import annotations
-
 import os
 import urllib.request
 from collections.abc import Sequence

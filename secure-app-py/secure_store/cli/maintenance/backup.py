@@ -1,7 +1,5 @@
 """The `backup` and `restore` commands."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 import time

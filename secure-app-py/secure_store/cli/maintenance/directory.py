@@ -1,7 +1,5 @@
 """The part of `doctor` that all services share: describing, preparing and salvaging a directory."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout

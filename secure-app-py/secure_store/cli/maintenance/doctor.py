@@ -4,8 +4,6 @@ The checks only read, so they are safe to use while the node is running. Each re
 problems, which is empty if the check passes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

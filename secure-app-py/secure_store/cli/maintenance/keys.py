@@ -1,7 +1,5 @@
 """The `cert` and `key` commands, which generate and rotate key material."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

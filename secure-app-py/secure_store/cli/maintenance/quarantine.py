@@ -1,7 +1,5 @@
 """The `quarantine` command, which shows writes that only a replaced primary had."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A claim's name is either a top-level name or, if it starts with `/`, a JSON poin
 the bound value and the claim may be a list, and one matching pair of items is enough.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Rate limiting of invalid tokens and failed logins, to slow down guessing and floods."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 
 MAX_INVALID = 20

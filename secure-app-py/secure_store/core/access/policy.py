@@ -19,8 +19,6 @@ Vault, where the most specific path decides all verbs. `policy_review` warns abo
 The verb `destroy` is newer than `delete`, which used to include it. See `effective_rules`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import Literal

@@ -9,8 +9,6 @@ and the policies file use the same check. It compares every pair of rules, so th
 thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice, zip_longest
 

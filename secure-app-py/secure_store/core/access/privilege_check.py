@@ -7,8 +7,6 @@ distinguish. At each level, it tries every literal segment that either policy me
 segment that neither mentions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 

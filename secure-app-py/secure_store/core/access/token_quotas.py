@@ -8,8 +8,6 @@ Expired and used-up tokens do not count. From 80% of a limit, `/readyz` has a wa
 names the owner once per hour.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@ permissions than its parent. Removing a static token does not revoke its descend
 tokens file belongs to one node, and a mistake in it must be reversible.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import hmac

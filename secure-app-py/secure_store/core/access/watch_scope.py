@@ -4,8 +4,6 @@ A watch skips the changes that its token may not read, so a change of scope can 
 scope depends only on rules. If it depended on the skipped changes, it would reveal hidden keys.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

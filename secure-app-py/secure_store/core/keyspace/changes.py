@@ -9,8 +9,6 @@ A node of the previous release ignores additional fields at the end of a change,
 a new change type or a new verb.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

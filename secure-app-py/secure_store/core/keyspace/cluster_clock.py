@@ -7,8 +7,6 @@ takes effect only after it has lasted that long. After a restart, the clock cont
 stored agreed time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 WINDOW_MS = 600_000

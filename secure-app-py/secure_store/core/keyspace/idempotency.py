@@ -20,8 +20,6 @@ retry contains it. They contain only an encrypted SHA-256 hash of the request. T
 that an idempotency key is new without a query.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ Evicting the oldest version needs only the verb `write`, as in Vault. Otherwise 
 key's version limit would fail, or the history would grow without limit.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from secure_store.core.keyspace.changes import Destroy, KeySettings, MarkDeleted, PutValue

@@ -15,8 +15,6 @@ compressed it. One record of 32 MiB would delay heartbeats and every write behin
 removes the chunks once no retained version refers to them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from secure_store.core.keyspace.internal_keys import CHUNKS_PREFIX, UPLOADS_PREFIX

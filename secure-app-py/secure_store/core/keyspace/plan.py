@@ -5,8 +5,6 @@ including those that are not decided yet, so checks such as `expected_version` a
 operation fails, the whole write fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol, assert_never
 

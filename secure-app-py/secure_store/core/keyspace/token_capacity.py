@@ -1,7 +1,5 @@
 """The planning step that makes room for a new token, or rejects it."""
 
-from __future__ import annotations
-
 from secure_store.core.access import token_quotas
 from secure_store.core.access.tokens import TokenSet
 from secure_store.core.keyspace.changes import PutToken

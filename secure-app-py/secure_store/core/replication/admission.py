@@ -6,8 +6,6 @@ replica. The node plans and appends an admitted write immediately.
 The rejection reasons are the `error` values of the HTTP API, so they must not be reworded.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Effects, Rejected
 from secure_store.core.replication.lease import (
     NO_LEASE,

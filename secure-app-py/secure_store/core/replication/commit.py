@@ -1,7 +1,5 @@
 """The commit rule, which determines when a write is decided (may be acknowledged and read)."""
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Decided, Effects
 from secure_store.core.replication.handover import finish_handover
 from secure_store.core.replication.pair import PairState, trim_recent

@@ -13,8 +13,6 @@ A `link` identifies a peer connection, and a `request` identifies a pending call
 operator.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from secure_store.core.replication.messages import Message, Mode, Role, SnapshotBegin

@@ -24,8 +24,6 @@ it reaches the witness. An empty replica therefore cannot join while the witness
 predecessor is down.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication import handover, lease, primary, replica
 from secure_store.core.replication.effects import Effects
 from secure_store.core.replication.messages import LeaseGrant, Role

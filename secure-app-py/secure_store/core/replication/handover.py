@@ -4,8 +4,6 @@ The primary stops admitting writes, waits until the started ones are decided, an
 final log position. A handover requires a replica that is in step.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Effects
 from secure_store.core.replication.messages import HandoverReady, HandoverRejected
 from secure_store.core.replication.pair import (

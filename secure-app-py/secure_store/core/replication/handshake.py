@@ -7,8 +7,6 @@ The reasons and notes below reach the audit log and HTTP error responses, so the
 released wording. "Out of turn" means that a message arrived in the wrong phase.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Effects, LookUp
 from secure_store.core.replication.lease import request_replica_lease, withdraw_replica
 from secure_store.core.replication.log_shipping import start_catchup, start_snapshot

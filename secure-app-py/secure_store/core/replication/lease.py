@@ -17,8 +17,6 @@ A primary that is continuing alone cannot be replaced, so it needs no lease and 
 the witness too.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Effects
 from secure_store.core.replication.messages import LeaseGrant, LeaseRequest
 from secure_store.core.replication.pair import PairState, save_state, send, send_after

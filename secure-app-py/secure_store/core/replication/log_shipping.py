@@ -8,8 +8,6 @@ in step once all earlier decided records are visible there. A replica that is be
 receives a snapshot.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.admission import drain_held
 from secure_store.core.replication.commit import advance_commit
 from secure_store.core.replication.effects import Effects, Fetch, SendSnapshot

@@ -4,8 +4,6 @@ See `pair.py` for a description of the protocol. The reasons for closing a link 
 and written to the audit log, so they keep their released wording.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from secure_store.core.replication import (

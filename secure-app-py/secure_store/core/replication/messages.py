@@ -4,8 +4,6 @@ Each link is one ordered stream. After a reconnection, the nodes start over with
 new handshake.
 """
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 from typing import Annotated
 

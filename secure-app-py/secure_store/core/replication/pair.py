@@ -24,8 +24,6 @@ is faulty, and `tests/store_support/invariants.py` lists the invariants. The sta
 deterministic, and it receives the monotonic time as `now_ms`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum, auto

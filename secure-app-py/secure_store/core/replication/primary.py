@@ -12,8 +12,6 @@ The flags determine when a new node bootstraps:
 * With `--peers`, the node waits until the replica has confirmed the order of the list.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 from secure_store.core.replication.admission import drain_held

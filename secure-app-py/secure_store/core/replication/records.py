@@ -5,8 +5,6 @@ A record's hash covers the cluster ID, epoch, sequence number, previous hash and
 agree on all earlier records.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

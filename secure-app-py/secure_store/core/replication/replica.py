@@ -8,8 +8,6 @@ save only the difference, because the log may have been trimmed. Each `Hello` ca
 last record at its promotion, so the copy shows which of its records the other node never had.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from secure_store.core.replication.effects import (

@@ -13,8 +13,6 @@ code 1 and without a handover. The rules are:
 `storage/writer/writer.py` also checks that records are appended and applied without a gap.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Effects, InstallSnapshot
 from secure_store.core.replication.pair import PairState
 from secure_store.core.replication.witness import WitnessRecord

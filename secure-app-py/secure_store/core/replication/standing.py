@@ -5,8 +5,6 @@ to the state machine as a `Standing`. A *suspended* node serves no data, has no 
 takes a lease nor claims an epoch. Only a forced promotion overrides that.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication import handover, primary, unverified_copy
 from secure_store.core.replication.effects import Effects, Standing
 from secure_store.core.replication.messages import Role

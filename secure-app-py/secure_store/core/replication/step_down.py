@@ -12,8 +12,6 @@ an empty replica (see `storage/integrity/repair.py`). It does so only if the rep
 acknowledged write. It sends `Resign` until the other node has started a new epoch.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication import failover, handover, replica
 from secure_store.core.replication.effects import Effects
 from secure_store.core.replication.messages import HandoverRequest, Resign, Role, TakeoverOffer

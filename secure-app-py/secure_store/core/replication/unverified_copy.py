@@ -10,8 +10,6 @@ file (nodekit's `copy_hint.py`). A snapshot of a machine keeps that identity. Th
 also rejects a claim from a log that ends before the last decided record that it has seen.
 """
 
-from __future__ import annotations
-
 from secure_store.core.replication.effects import Effects
 from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState, Phase, save_state

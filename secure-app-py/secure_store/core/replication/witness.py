@@ -10,8 +10,6 @@ the protocol. The code in this module is deterministic, and it receives the mono
 `now_ms`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import assert_never

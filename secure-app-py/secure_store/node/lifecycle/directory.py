@@ -11,8 +11,6 @@ cannot be detected. `b` then continues alone, and waits as outdated once `a` ret
 must accept the loss on the node with the most data.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from enum import Enum

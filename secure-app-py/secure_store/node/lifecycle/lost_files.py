@@ -1,7 +1,5 @@
 """The restoration of a data directory whose files were deleted or replaced during a run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import ExitStack, closing, suppress

@@ -13,8 +13,6 @@ These rules follow for a former primary:
 * If it is empty, it promotes no replica, because it may have acknowledged writes alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 

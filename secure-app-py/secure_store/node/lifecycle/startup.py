@@ -1,7 +1,5 @@
 """The part of a start that precedes opening the database: inspection, inquiries and repair."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import AsyncExitStack, suppress

@@ -6,8 +6,6 @@ line is a checkpoint with a valid signature. If checkpoints arrive in quick succ
 newest is written.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

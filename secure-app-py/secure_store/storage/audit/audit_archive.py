@@ -8,8 +8,6 @@ An operator may move the archived segments elsewhere, where a repeated name woul
 entries. `audit.log.archived`, next to the log, therefore stores the last number that was used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

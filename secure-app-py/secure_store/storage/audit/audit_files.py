@@ -6,8 +6,6 @@ the file to its last durable byte and rewrites the rest. All sinks therefore con
 without gaps.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

@@ -22,8 +22,6 @@ summarizes them after recovery.
 Health probes are not audited, because liveness must not depend on a disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

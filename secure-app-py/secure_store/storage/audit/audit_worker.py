@@ -3,8 +3,6 @@
 The event loop may also write to the sink directly, which avoids waking the thread.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -19,8 +19,6 @@ identify the affected row and verify each read, but would cost a dozen hashes pe
 chain over the records would miss later changes to the tables.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ SQLite runs in WAL mode with `synchronous=FULL`. Concurrent writes share a commi
 to the peer. Reads use SQLite and a bounded cache, so memory use stays small with a million keys.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -6,8 +6,6 @@ A replica stops at half the reserve, so on an equally sized disk it can store ev
 primary accepts.
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The tables with encrypted rows, for the passes that visit every row."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

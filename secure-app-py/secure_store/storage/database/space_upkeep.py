@@ -1,7 +1,5 @@
 """The limits on the size of the replication log, the database file and SQLite's WAL."""
 
-from __future__ import annotations
-
 from secure_store.storage.database.database import Database
 from secure_store.storage.writer.backlog import Backlog
 from secure_store.storage.writer.saved_watermark import SavedWatermark

@@ -4,8 +4,6 @@ The tables contain the result of applying all *decided* (committed) records up t
 position. The replication log may contain later records. `connection.py` defines the schema.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

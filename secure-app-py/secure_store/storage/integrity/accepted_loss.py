@@ -4,8 +4,6 @@ The salvaged data matches no position of the old log. The node therefore becomes
 new epoch with a new history, and the other node quarantines its own data when it follows.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import time

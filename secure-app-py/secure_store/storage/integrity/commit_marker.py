@@ -9,8 +9,6 @@ synced immediately only if the replication state has changed, and otherwise once
 power failure it may therefore lag behind the log, but it is never ahead of it.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from pathlib import Path

@@ -3,8 +3,6 @@
 One thread may change a set while other threads read it.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_right
 from collections.abc import Iterable

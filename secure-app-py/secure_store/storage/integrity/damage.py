@@ -1,7 +1,5 @@
 """The distinction between a damaged database and other storage errors."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from secure_store.core.keyspace.kv import CorruptDataError

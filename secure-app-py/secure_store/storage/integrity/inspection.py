@@ -1,7 +1,5 @@
 """The read-only examination of a node's data, at each start and in `doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

@@ -11,8 +11,6 @@ its keyring and audit log, so the peer's audit checkpoints stay valid. A running
 only while it follows a primary. Until then it serves its intact rows, but claims no epoch.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import closing

@@ -10,8 +10,6 @@ The node compares the files' identities on each tick and before it closes them. 
 rescue needs no peer, so it also covers the writes that were acknowledged after the deletion.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import weakref

@@ -9,8 +9,6 @@ a rollback, unless the database knows a higher epoch than that record's.
 This check also works if an attacker has rolled back the commit marker together with the database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -12,8 +12,6 @@ before the commit and added after it. If a whole commit falls between a read and
 `generation` has changed, and the reader tries again.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from itertools import pairwise

@@ -6,8 +6,6 @@ has no tokens and no secret IDs, because a revocation may be among the lost chan
 Only `doctor` and `backup` salvage. A node never does so by itself, because the result may be wrong.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A pass over the database that decrypts every row, to find damage before a read does."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ checkpoint would overwrite them. The commit marker proves that a database needs 
 A start sets such a log aside only if the database alone is intact and matches the marker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

@@ -4,8 +4,6 @@ SQLite ignores those frames, because each checksum depends on the previous one. 
 them, because every row is authenticated. See https://www.sqlite.org/fileformat.html#walformat.
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import pairwise
 from pathlib import Path

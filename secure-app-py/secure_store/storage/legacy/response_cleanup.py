@@ -4,8 +4,6 @@ The table can take gigabytes, so the writer thread rewrites it in small steps wh
 requests. A row in `meta` records that the pass has finished. An interrupted pass starts again.
 """
 
-from __future__ import annotations
-
 import logging
 
 from secure_store.core.keyspace.idempotency import strip_value

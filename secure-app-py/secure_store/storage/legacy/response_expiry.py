@@ -3,8 +3,6 @@
 The result is not stored, because an earlier release that opens the database would not update it.
 """
 
-from __future__ import annotations
-
 import sys
 
 from secure_store.storage.database.database import Database

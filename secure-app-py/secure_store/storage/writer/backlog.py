@@ -3,8 +3,6 @@
 A record is *decided* when it is durable on enough nodes to be acknowledged.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -20,8 +20,6 @@ within 1.5 s. A custom log in front of SQLite would save 50 µs per write, which
 second recovery path.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

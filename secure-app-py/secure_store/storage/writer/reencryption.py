@@ -6,8 +6,6 @@ because each ciphertext starts with its key ID. After a crash, a new pass skips 
 done. Old data keys are retired only after a complete pass has been committed.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from typing import Any

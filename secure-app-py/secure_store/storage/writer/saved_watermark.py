@@ -1,7 +1,5 @@
 """The audit watermark on its way from the event loop to the database."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 
 from secure_store.core.audit import AuditWatermark

@@ -1,7 +1,5 @@
 """The writer's transactions, which run on whichever thread owns the database."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

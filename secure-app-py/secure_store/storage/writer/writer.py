@@ -20,8 +20,6 @@ because the contents of the disk are unknown after a failed fsync ("fsyncgate", 
 **The commit marker** (`storage/integrity/commit_marker.py`) is updated before a commit is reported.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial

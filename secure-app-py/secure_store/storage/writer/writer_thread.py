@@ -1,7 +1,5 @@
 """The thread that does the writer's slow work, and that waits for space on a full disk."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -4,8 +4,6 @@ The fast path answers simple `GET /get` requests directly, without aiohttp. The 
 loopback connections without TLS. Only the node is a stub.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

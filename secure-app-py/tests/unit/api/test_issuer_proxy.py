@@ -1,7 +1,5 @@
 """Tests of fetching an issuer's keys through a proxy on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

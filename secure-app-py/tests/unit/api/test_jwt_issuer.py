@@ -1,7 +1,5 @@
 """Tests of fetching keys from an issuer on loopback."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Tests of the checks of a JWT's signature and claims."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

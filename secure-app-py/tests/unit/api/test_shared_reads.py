@@ -1,7 +1,5 @@
 """Tests of sharing one slow read among several requests."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `GET /tokens` with many tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

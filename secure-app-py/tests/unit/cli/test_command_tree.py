@@ -4,8 +4,6 @@ Client commands exist only in `secure-store`, and follow click's conventions. Ad
 in `main.py` too, and follow the conventions of a node's flags.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

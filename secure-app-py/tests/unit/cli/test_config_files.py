@@ -1,7 +1,5 @@
 """Tests of reading token, policy and key files in the encodings and modes that users have."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests of the program name and output handling of `main.py` and `secure-store`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tests that a command that fails at any step leaves all files unchanged."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Tests that a usage error does not quote a secret, because it often ends up in a job's log."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

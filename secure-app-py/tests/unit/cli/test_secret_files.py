@@ -1,7 +1,5 @@
 """Tests of reading and writing `.env` and JSON files."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

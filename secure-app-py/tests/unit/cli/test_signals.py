@@ -1,7 +1,5 @@
 """Tests of SIGHUP, which reloads files, or stops the node if its terminal has closed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Names that could be imported from `secure_store.client` and `secure_store.trust` still work."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 import pytest

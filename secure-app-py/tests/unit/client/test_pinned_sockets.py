@@ -1,7 +1,5 @@
 """Tests of `Trust.context()` with blocking sockets, as `http.client` and `urllib` use it."""
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests of certificate checks, retries and token secrecy, against a scripted server."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import hashlib

@@ -4,8 +4,6 @@ Each entry's MAC also covers the previous entry's MAC. An anchor is a checkpoint
 and its MAC) that is stored outside the log. A torn line is an incomplete last line.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

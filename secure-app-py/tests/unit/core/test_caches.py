@@ -1,7 +1,5 @@
 """Tests of the cache of authorization decisions."""
 
-from __future__ import annotations
-
 from secure_store.core.access.policy import MAX_CACHED_DECISIONS, Effect, PolicySet, Rule
 
 

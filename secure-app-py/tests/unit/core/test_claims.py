@@ -1,7 +1,5 @@
 """Tests of the comparison of a JWT's claims with bound claims."""
 
-from __future__ import annotations
-
 import pytest
 
 from secure_store.core.access.claims import find_mismatch, is_restrictive

@@ -4,8 +4,6 @@ The agreed time is the conservative time that a node stores in its database. It 
 jump of the wall clock only after the jump has lasted for `WINDOW_MS`.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the verb `destroy`, which policies of earlier releases do not name."""
 
-from __future__ import annotations
-
 import pytest
 
 from secure_store.core.access.policy import VERBS, Effect, PolicySet, Rule

@@ -1,7 +1,5 @@
 """Tests of orders of events that the failover simulation reaches too rarely."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

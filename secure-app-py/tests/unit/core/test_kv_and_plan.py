@@ -1,7 +1,5 @@
 """Tests of key versions and write planning: preconditions, atomicity and idempotent replay."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

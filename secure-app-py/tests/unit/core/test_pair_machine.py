@@ -5,8 +5,6 @@ is set, it acknowledges only writes that the replica has stored. It must durably
 before it acknowledges a write alone, which is called a degraded acknowledgment.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

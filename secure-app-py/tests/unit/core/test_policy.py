@@ -1,7 +1,5 @@
 """Tests of policy rules, including property tests of the trie against the linear evaluator."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the stored form of a deleted policy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from secure_store.core.access.policy import BUILT_IN_ROLES, PolicySet

@@ -1,7 +1,5 @@
 """The check of a change of policy reports what is surprising, and its remedies work."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of token renewal, token quotas and counted uses, as the planner enforces them."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec

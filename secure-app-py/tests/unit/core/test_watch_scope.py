@@ -1,7 +1,5 @@
 """Tests of the digest with which a watch detects a change of its permissions."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

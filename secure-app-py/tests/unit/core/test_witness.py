@@ -1,7 +1,5 @@
 """Tests of the witness's rules and of its stored record."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The watermark is a pair of a record number and an audit log line. All records up
 durable audit entries, so recovery only has to check later records.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

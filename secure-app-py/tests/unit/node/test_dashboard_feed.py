@@ -1,7 +1,5 @@
 """Tests that dashboard events respect permissions and cost nothing without subscribers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from unittest.mock import Mock

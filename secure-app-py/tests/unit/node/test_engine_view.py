@@ -3,8 +3,6 @@
 The head view includes every appended record, even those that are not yet decided (committed).
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

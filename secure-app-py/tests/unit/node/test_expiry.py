@@ -4,8 +4,6 @@ The tests use real databases, a virtual clock and seeded crashes. Set SIM_SEEDS=
 run.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from pathlib import Path

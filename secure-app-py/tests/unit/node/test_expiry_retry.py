@@ -1,7 +1,5 @@
 """A test that the expiry sweeper keeps running after a failed write."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

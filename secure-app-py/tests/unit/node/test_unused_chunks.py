@@ -1,7 +1,5 @@
 """Tests of the removal of uploads that were never committed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

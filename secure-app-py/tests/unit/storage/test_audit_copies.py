@@ -1,7 +1,5 @@
 """Tests of an audit log with two copies, one of which fails."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

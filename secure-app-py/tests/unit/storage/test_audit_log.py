@@ -5,8 +5,6 @@ fsynced immediately. A direct write is one that the event loop performs itself, 
 thread. An anchor is a signed checkpoint that is stored outside the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

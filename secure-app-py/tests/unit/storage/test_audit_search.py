@@ -1,7 +1,5 @@
 """Tests of the paged, backward search of the audit log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

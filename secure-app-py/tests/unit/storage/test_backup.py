@@ -1,7 +1,5 @@
 """Tests of creating, verifying and restoring backups."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Tests of cached responses in the view and in snapshots."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

@@ -6,8 +6,6 @@ incomplete last line, such as a crash leaves behind.
 By default, every eleventh nonzero byte of the database is flipped. SOAK=1 flips all of them.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sqlite3

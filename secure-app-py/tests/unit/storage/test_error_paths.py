@@ -1,7 +1,5 @@
 """Tests that invalid databases, backups and keyrings are rejected, and that errors lose no data."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import hmac

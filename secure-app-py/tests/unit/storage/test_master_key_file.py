@@ -1,7 +1,5 @@
 """The restoration of a master key that was deleted together with the data directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the audit log reveals a database that was replaced with an older copy."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of data key and master key rotation, including a crash at every step."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

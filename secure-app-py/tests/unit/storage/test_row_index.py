@@ -1,7 +1,5 @@
 """The in-memory index of the current rows, and the lookups that are checked against it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

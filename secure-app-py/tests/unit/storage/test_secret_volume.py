@@ -1,7 +1,5 @@
 """Secret files in the layout of a Kubernetes Secret volume."""
 
-from __future__ import annotations
-
 import base64
 import os
 import sys

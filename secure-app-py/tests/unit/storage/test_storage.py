@@ -1,7 +1,5 @@
 """Tests of the encrypted database, the keyring and the in-memory view."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of how concurrent writes are grouped into batches."""
 
-from __future__ import annotations
-
 import asyncio
 
 from secure_store.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchScheduler

@@ -4,8 +4,6 @@ An inline commit runs on the event loop instead of the writer's thread. A record
 to the log. Once replication has decided (committed) it, the writer applies it to the tables.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """With `--tls_ca`, a certificate identifies the peer or the witness by its host."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

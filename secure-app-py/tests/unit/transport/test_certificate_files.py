@@ -1,7 +1,5 @@
 """Tests of pinned certificates, and of certificate files that a node must not use."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

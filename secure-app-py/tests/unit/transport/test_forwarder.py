@@ -1,7 +1,5 @@
 """Tests of the replica's HTTP client when the primary is slow or unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

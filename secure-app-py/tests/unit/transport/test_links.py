@@ -1,7 +1,5 @@
 """Tests of the replication link, certificate pinning and the TLS listener, in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import os

@@ -1,7 +1,5 @@
 """Tests of the URLs that a node gives to clients."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

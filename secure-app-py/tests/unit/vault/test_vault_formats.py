@@ -1,7 +1,5 @@
 """Tests of durations, timestamps and merge patches in the Vault API."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

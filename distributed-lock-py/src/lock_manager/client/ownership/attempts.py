@@ -1,7 +1,5 @@
 """`Attempt`, the steps of ownership that every acquire of either client takes."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

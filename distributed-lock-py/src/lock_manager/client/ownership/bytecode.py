@@ -4,8 +4,6 @@ CPython changes its instructions in every release. Run the lock manager's full t
 before raising `NEWEST_PYTHON`.
 """
 
-from __future__ import annotations
-
 import dis
 import logging
 import sys

@@ -5,8 +5,6 @@ would take quadratic time. Contexts therefore share a dictionary that only grows
 sees only its first entries.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextvars import ContextVar
 from threading import get_ident

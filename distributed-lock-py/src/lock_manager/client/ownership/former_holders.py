@@ -1,7 +1,5 @@
 """The callers that certainly have no hold, and therefore must not reach another caller's."""
 
-from __future__ import annotations
-
 import weakref
 from types import CodeType
 

@@ -1,7 +1,5 @@
 """`Hold`, one acquisition by one owner. Each client adds the means to release it."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar

@@ -5,8 +5,6 @@ take quadratic time. A caller with more than `MAX_VISITED_HOLDS` holds therefore
 waiting first, and lists its locks only if that fails.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 from typing import Any, cast

@@ -6,8 +6,6 @@ overrides that. `scopes` narrows the default to one job or generator of the thre
 A worker is the running task, or the current thread outside a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -20,8 +20,6 @@ The inference exists because `ThreadPoolExecutor` runs all jobs of a thread in o
 manual promises that those jobs exclude each other.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import queue

@@ -15,8 +15,6 @@ fails only if its caller certainly has no hold, or if a wrong choice would free 
 that is in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Generic, cast

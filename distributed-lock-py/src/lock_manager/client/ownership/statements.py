@@ -5,8 +5,6 @@ One lock object can have several holds, and their blocks can end in any order an
 lookup returns a new object, which can therefore remember the hold of its own block.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import weakref

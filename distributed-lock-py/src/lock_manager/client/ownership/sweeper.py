@@ -1,7 +1,5 @@
 """The release of the frames and the abandoned generators that holds keep alive."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import time

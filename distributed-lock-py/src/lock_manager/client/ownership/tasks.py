@@ -1,7 +1,5 @@
 """The search for the task that is running an asynchronous generator's block."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Coroutine, Generator, Iterator

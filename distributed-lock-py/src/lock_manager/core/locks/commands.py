@@ -8,8 +8,6 @@ random number. The timestamp and the lock delay are stored in the batch, and IDs
 stored in the commands.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from enum import StrEnum

@@ -5,8 +5,6 @@ may keep sending keepalives after its own release. An expiry or an operator's re
 leaves a record for ten minutes. For ten minutes after a loss of data, `DataLoss` inverts that rule.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.core.locks.dedup import RETAIN_MS

@@ -22,8 +22,6 @@ The check is free for a caller that has no other holds or waits, since no other 
 waiting for it. Otherwise its cost is linear in the number of reachable holders and waiters.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

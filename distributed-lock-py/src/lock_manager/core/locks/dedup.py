@@ -11,8 +11,6 @@ client ID, because a client derives new IDs for competing callers. Its random ID
 listing. Sessions need no registration, which would cost each short-lived client another commit.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 The lock table also builds these rows, to preserve a lock that changes during a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

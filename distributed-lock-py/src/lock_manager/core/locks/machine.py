@@ -15,8 +15,6 @@ A hold is one client's ownership of one lock, and a waiter is a client's place i
 are defined in `state`. Guarantee numbers refer to docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from typing import assert_never

@@ -6,8 +6,6 @@ A hold is one client's ownership of one lock. A conversion changes the mode of a
 example from shared to exclusive. `permits` and `limit` are 0 unless the lock is a semaphore.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.core.locks.commands import LockType

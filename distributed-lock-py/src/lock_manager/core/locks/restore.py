@@ -3,8 +3,6 @@
 Holds, weights and reservations are defined in `state`.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.locks.commands import Restore, RestoredHold, validation_error
 from lock_manager.core.locks.state import FULL_WEIGHT, Hold, placeholder_id, weight_of
 from lock_manager.core.locks.table import LockTable

@@ -19,8 +19,6 @@ With a million locks, starting a snapshot takes 30 ms. Restoring one takes 4 s i
 56 ms, and the node serves only stale reads in the meantime.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 

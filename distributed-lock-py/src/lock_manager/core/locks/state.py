@@ -26,8 +26,6 @@ Records never form reference cycles, so they are excluded from garbage collectio
 With a million locks, a collection would otherwise stall the node.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import chain

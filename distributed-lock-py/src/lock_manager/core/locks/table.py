@@ -8,8 +8,6 @@ locks for waiters that fit. The cost of an operation depends only on the locks, 
 that it touches, not on the size of the table.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable
 

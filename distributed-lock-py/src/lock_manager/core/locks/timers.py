@@ -8,8 +8,6 @@ Entries are sorted by `(due_ms, order)`. If only some of the due items are taken
 therefore takes the same ones.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from typing import Generic, Protocol, TypeVar
 

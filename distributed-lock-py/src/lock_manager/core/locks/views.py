@@ -1,7 +1,5 @@
 """Read-only views of the lock state machine, for the GET endpoints."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from itertools import islice

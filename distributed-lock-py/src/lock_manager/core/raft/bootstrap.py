@@ -22,8 +22,6 @@ If the coordinator's disk is lost in the few milliseconds between that entry and
 operator has to recover the cluster.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.core.raft import election, membership

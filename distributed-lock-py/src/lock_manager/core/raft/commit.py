@@ -1,7 +1,5 @@
 """Advancing the commit index, for both leaders and followers."""
 
-from __future__ import annotations
-
 from lock_manager.core.raft import roles
 from lock_manager.core.raft.effects import CommitAdvanced, ConfigurationCommitted
 from lock_manager.core.raft.messages import EntryKind

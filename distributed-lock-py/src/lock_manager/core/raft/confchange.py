@@ -4,8 +4,6 @@ A learner is a member that receives the log but does not vote. See `membership` 
 make these changes safe.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.raft import membership, transfer
 from lock_manager.core.raft.effects import Accepted, ConfigurationChanged, Rejected, RejectReason
 from lock_manager.core.raft.messages import Configuration, EntryKind, LogEntry, Member

@@ -1,7 +1,5 @@
 """The public interface of the Raft core. The package docstring explains how to drive it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import assert_never
 

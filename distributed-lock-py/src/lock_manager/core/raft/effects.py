@@ -6,8 +6,6 @@ inputs can precede a drain, one event loop iteration results in one disk write a
 peer.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 import msgspec

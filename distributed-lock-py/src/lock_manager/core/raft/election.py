@@ -1,7 +1,5 @@
 """Leader election (§5.2 and §5.4.1 of the Raft paper) and PreVote (§9.6 of Ongaro's thesis)."""
 
-from __future__ import annotations
-
 from lock_manager.core.raft import quorum, replication, roles
 from lock_manager.core.raft.effects import (
     ElectionStarted,

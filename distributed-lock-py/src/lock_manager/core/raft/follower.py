@@ -5,8 +5,6 @@ leadership checks for linearizable reads) do not depend on the disk. The followe
 to them immediately, and reports the part of the matching log that is already durable.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.core.raft import roles

@@ -8,8 +8,6 @@ over terms instead of a scan over entries.
                  base_index      durable_index             last_index
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 

@@ -11,8 +11,6 @@ no-op entry that starts the leader's term must be committed too, which avoids th
 reported on the raft-dev list in 2015.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -14,8 +14,6 @@ Section numbers in this package refer to Ongaro and Ousterhout, "In Search of an
 Consensus Algorithm (Extended Version)". "The thesis" is Ongaro's dissertation.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

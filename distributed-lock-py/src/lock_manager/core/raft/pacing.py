@@ -11,8 +11,6 @@ takes the place of the slow one. On a slow network or disk every commit stalls, 
 paced for longer than that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from lock_manager.core.raft.state import LeaderState, RaftState

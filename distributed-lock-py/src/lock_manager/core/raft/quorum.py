@@ -1,7 +1,5 @@
 """Majority calculations. An empty set of voters never has a majority."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 

@@ -10,8 +10,6 @@ round, which covers all reads that were waiting when it started.
 A leader lease would save the round, but would depend on the accuracy of the clocks.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.raft import quorum
 from lock_manager.core.raft.effects import ReadReady
 from lock_manager.core.raft.state import LeaderState, RaftState, ReadRound

@@ -16,8 +16,6 @@ A cluster of two is not repaired automatically, because the survivor cannot dete
 lost node had changed the membership.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from lock_manager.core.raft import confchange

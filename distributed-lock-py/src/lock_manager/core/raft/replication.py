@@ -5,8 +5,6 @@ peer everything that has accumulated, in as few messages as the limits allow. Ba
 with the load, without a timer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from lock_manager.core.raft import (

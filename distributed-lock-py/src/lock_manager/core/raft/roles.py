@@ -1,7 +1,5 @@
 """Transitions between roles (figure 4 of the Raft paper, plus PreVote and CheckQuorum)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 

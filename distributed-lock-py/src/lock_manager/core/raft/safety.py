@@ -15,8 +15,6 @@ The lock state machine has no such checks, because a failed one would stop every
 entry.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.raft.effects import Persist
 from lock_manager.core.raft.messages import AppendReply
 from lock_manager.core.raft.state import RaftState

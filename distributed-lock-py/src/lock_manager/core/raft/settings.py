@@ -1,7 +1,5 @@
 """The settings and the stored state with which a Raft core is created."""
 
-from __future__ import annotations
-
 import msgspec
 
 from lock_manager.core.raft.messages import Configuration, HardState, LogEntry, Member, Snapshot

@@ -1,7 +1,5 @@
 """Receiving and installing a snapshot on a follower (§7 of the Raft paper)."""
 
-from __future__ import annotations
-
 from lock_manager.core.raft import follower, roles
 from lock_manager.core.raft.commit import on_configuration_committed
 from lock_manager.core.raft.effects import ConfigurationChanged, InvalidMessage

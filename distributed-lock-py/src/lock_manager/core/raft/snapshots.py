@@ -10,8 +10,6 @@ and delay each chunk more than the last. It sends an empty chunk instead. Links 
 of messages, so the reply to that probe shows whether the chunk was lost.
 """
 
-from __future__ import annotations
-
 from lock_manager.core.raft import read_index
 from lock_manager.core.raft.messages import InstallSnapshot, SnapshotReply
 from lock_manager.core.raft.state import LeaderState, RaftState

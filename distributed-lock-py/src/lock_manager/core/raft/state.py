@@ -4,8 +4,6 @@ State that only one role needs is kept in a separate object. In particular, `lea
 and only if the node is the leader.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

@@ -10,8 +10,6 @@ A peer is in one of three states:
 A successful reply leads to `REPLICATE`. A rejection or a broken connection leads to `PROBE`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import StrEnum
 

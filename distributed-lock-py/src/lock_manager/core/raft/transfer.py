@@ -1,7 +1,5 @@
 """Leadership transfer (§3.10 of Ongaro's Raft thesis)."""
 
-from __future__ import annotations
-
 from lock_manager.core.raft.effects import Rejected, RejectReason, TransferAborted
 from lock_manager.core.raft.messages import TimeoutNow
 from lock_manager.core.raft.state import LeaderState, RaftState

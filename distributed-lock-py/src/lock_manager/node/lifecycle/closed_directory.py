@@ -4,8 +4,6 @@ The store ID is the directory ID. A repair always begins with an empty store, so
 out to be outdated closes its store and returns to the gate.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from enum import Enum

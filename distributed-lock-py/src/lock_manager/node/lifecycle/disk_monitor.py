@@ -5,8 +5,6 @@ leadership only to a follower whose disk is clearly better, so nothing changes h
 are equally slow or full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The description of a running node's log, for its own lifecycle and for those of its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import Enum
 

@@ -3,8 +3,6 @@
 The leader drives the repair. See `core.raft.repair` for its steps.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto

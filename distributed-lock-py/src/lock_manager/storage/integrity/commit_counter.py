@@ -13,8 +13,6 @@ higher count, or the leader detects that the node lacks entries that it acknowle
 a repair.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The read-only examination of a data directory, for a starting node and for `doctor`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The file `salvaged.json` marks the result until a leader has raised the fencing 
 in the lost entries. `core.log_report` limits the node's part in elections until then.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

@@ -7,8 +7,6 @@ The scan runs in small steps between commits, on the connection that commits. Ea
 files with the current `StoreState`, so the log may change between two steps.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import suppress
