@@ -59,7 +59,7 @@ def audit(requirements: list[str]) -> tuple[list[tuple[str, str]], list[str], st
         result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
     try:
         dependencies = json.loads(result.stdout)["dependencies"]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         error = (result.stderr.strip().splitlines() or ["no output"])[-1]
         return [], requirements, error
     vulnerable = [

@@ -87,7 +87,7 @@ def _read_record(path: Path) -> RunningNode | None:
     try:
         fields = json.loads(path.read_text())
         return RunningNode(**{**fields, "ports": tuple(fields["ports"])})
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         # Only a power failure can truncate the file, so the process is no longer running.
         return None
 

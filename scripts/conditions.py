@@ -50,7 +50,7 @@ def read_conditions(service: Service) -> Conditions | None:
     """Return the stored conditions, or None if the file is missing or is being written."""
     try:
         return Conditions(**json.loads(conditions_file(service).read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -59,7 +59,7 @@ def read_status(service: Service) -> ProxyStatus | None:
     """Return the status of a cluster's proxy process, or None if it is not running."""
     try:
         status = ProxyStatus(**json.loads(_status_file(service).read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     return status if process_control.start_time(status.pid) == status.started else None
 

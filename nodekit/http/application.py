@@ -179,7 +179,7 @@ class Api:
             response = self.format_error(request, ApiError(exc.status, message, headers=headers))
         except web.RequestPayloadError:  # Malformed chunked encoding or compression.
             response = self.format_error(request, ApiError(400, "Unreadable request body"))
-        except (asyncio.CancelledError, ConnectionError):
+        except asyncio.CancelledError, ConnectionError:
             self.on_abandoned(request)
             raise  # The client has disconnected, so no response can be sent.
         except Exception:  # Last resort: log the traceback and respond with status 500.

@@ -58,7 +58,7 @@ class RequestFraming:
         if self._parser is not None and data:
             try:
                 self._parser.feed_data(data)
-            except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            except httptools.HttpParserError, httptools.HttpParserUpgrade:
                 self.close()
         return data
 

@@ -94,7 +94,7 @@ class TlsListener:
                 return  # The kernel's backlog holds the others, which then use no descriptors.
             try:
                 connection, _ = self._listening_socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionError):
+            except BlockingIOError, InterruptedError, ConnectionError:
                 return
             except OSError as e:  # Out of file descriptors. Pause to serve existing connections.
                 log.error("cannot accept connections: %s", e)
@@ -152,7 +152,7 @@ class TlsListener:
         """Start TLS or reject the connection, depending on its first byte, or wait for it."""
         try:
             first_bytes = connection.recv(PEEK_BYTES, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             if connection not in self._silent_connections:
                 timer = self._loop.call_later(FIRST_BYTE_TIMEOUT_S, self._drop, connection)
                 self._silent_connections[connection] = timer

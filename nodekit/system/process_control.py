@@ -159,7 +159,7 @@ def command_output(argv: list[str]) -> str:
         result = subprocess.run(  # noqa: S603 - callers pass fixed commands
             argv, capture_output=True, errors="replace", timeout=10, check=False, env=env
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return result.stdout
 

@@ -99,7 +99,7 @@ def _decode(traffic: bytes, frame_type: type[F]) -> tuple[list[F], bytes]:
     while len(traffic) >= (end := _PREFIX_BYTES + int.from_bytes(traffic[:_PREFIX_BYTES])):
         try:
             frames.append(CODEC.decode(traffic[_PREFIX_BYTES:end], type=frame_type))
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             break
         traffic = traffic[end:]
     return frames, traffic

@@ -32,7 +32,7 @@ def mutate(case: Case, codec: ModuleType, rng: Random, mutate_bytes: ByteMutator
     else:
         try:
             payload = codec.encode(_mutate_value(codec.decode(payload), rng, mutate_bytes))
-        except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError):
+        except msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError:
             payload = mutate_bytes(payload)  # The payload was not well-formed.
         pieces[index] = Piece(kind, payload)
     return replace(case, pieces=pieces, split_seed=rng.getrandbits(16))

@@ -381,7 +381,7 @@ def _is_running(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return "Z" not in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):  # The process may be reaped during the read.
+    except FileNotFoundError, ProcessLookupError:  # The process may be reaped during the read.
         return False
 
 

@@ -120,7 +120,7 @@ def parse_response(request: Request, response: Response) -> Row:
     status = response.status
     try:
         row = _decode_row(response.body)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         row = Row()
     if status < 300 and (row.key or row.results or row.status):
         return row

@@ -69,5 +69,5 @@ def read_membership(directory: Path) -> StoredMembership | None:
     """Return the member list in a data directory, or None if it is absent or unreadable."""
     try:
         return membership_file(directory).read()
-    except (OSError, DamageError):
+    except OSError, DamageError:
         return None  # Opening this slot reports an unreadable file. The other slots stay usable.

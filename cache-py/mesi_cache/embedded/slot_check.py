@@ -74,7 +74,7 @@ class SlotCheck:
         """Yield the directories of all members that are named after their addresses."""
         try:
             directories = list(self._root.iterdir())
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             return  # Opening a slot creates the directory, or reports why that is impossible.
         for directory in directories:
             state = read_membership(directory)

@@ -305,7 +305,7 @@ def _encodes_as_plain_object(cls: Any) -> bool:
 def _annotations(cls: Any) -> dict[str, Any]:
     try:
         return typing.get_type_hints(cls)
-    except (NameError, TypeError, AttributeError):  # Names imported only for type checking.
+    except NameError, TypeError, AttributeError:  # Names imported only for type checking.
         return {}
 
 
@@ -324,7 +324,7 @@ def resolve_annotations(function: Callable[..., Any]) -> dict[str, Any]:
         holder = types.SimpleNamespace(__annotations__={name: annotation})
         try:
             resolved |= typing.get_type_hints(holder, getattr(function, "__globals__", {}))
-        except (NameError, TypeError, AttributeError, SyntaxError):
+        except NameError, TypeError, AttributeError, SyntaxError:
             resolved[name] = Any
     return resolved
 

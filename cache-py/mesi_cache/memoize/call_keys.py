@@ -290,7 +290,7 @@ def _immutable_text(value: Any) -> str:
     try:
         hash(value)
         return canonical_text(value)
-    except (TypeError, RecursionError, UnicodeEncodeError):
+    except TypeError, RecursionError, UnicodeEncodeError:
         return ""
 
 
@@ -325,7 +325,7 @@ def _snapshot_text(value: Any) -> str:
     """Return a best-effort text for the current content of a possibly mutable value."""
     try:
         return _immutable_text(value) or ("" if value is None else canonical_text(value))
-    except (TypeError, RecursionError, UnicodeEncodeError):
+    except TypeError, RecursionError, UnicodeEncodeError:
         return _attributes_text(value)
 
 

@@ -177,5 +177,5 @@ class ResultCodec:
                 StoredResult[return_type],  # type: ignore[valid-type]  # known at run time
                 dec_hook=_decode_hook,
             )
-        except (TypeError, NameError):  # msgspec does not support the annotated type.
+        except TypeError, NameError:  # msgspec does not support the annotated type.
             return msgspec.json.Decoder(StoredResult[Any])

@@ -201,7 +201,7 @@ class Servers:
                 ) as response,
             ):
                 return response.status, await response.json()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return 0, {}
 
     async def get(self, host: Host, path: str) -> Any:

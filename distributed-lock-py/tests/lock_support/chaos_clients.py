@@ -303,7 +303,7 @@ async def use_lock_client(
                 counts["blocks"] = counts.get("blocks", 0) + 1
             except LeaseLost:
                 counts["LeaseLost"] = counts.get("LeaseLost", 0) + 1
-            except (LockHeld, LockTimeout):
+            except LockHeld, LockTimeout:
                 history.fail(operation)
             except Unavailable:
                 counts["Unavailable"] = counts.get("Unavailable", 0) + 1

@@ -174,7 +174,7 @@ class SimulatedCluster:
                 ) as response,
             ):
                 return response.status, await response.json()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return 0, {}
 
     async def call(self, path: str, body: object = None, *, also: str = "") -> Any:

@@ -29,7 +29,7 @@ def _is_lost(path: Path, open_status: Callable[[], os.stat_result]) -> bool:
         # Another thread's write can change the inode number between two of these calls.
         before, status = open_status(), path.stat()
         return not (os.path.samestat(status, before) or os.path.samestat(status, open_status()))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return True
     except OSError as error:  # The next write detects a disk that has failed.
         log.debug("cannot check %s: %s", path, error)

@@ -241,7 +241,7 @@ def _decode_cursor(text: str) -> _Cursor:
         return _Cursor(0, 0, [0] * PARTITIONS)
     try:
         return msgspec.msgpack.decode(urlsafe_b64decode(text), type=_Cursor)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         detail = "Expected the `next` value of the previous page"
         raise ApiError(400, "Invalid field", field="after", detail=detail) from None
 

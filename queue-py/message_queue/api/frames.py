@@ -249,9 +249,9 @@ def parse(frame: bytes) -> Sequence[Item | InvalidItem]:
         # Decode the items one by one, so that an invalid item does not fail the valid ones.
         try:
             raw_items = _raw_items_decoder.decode(frame)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return [InvalidItem(None, ApiError(400, "Invalid JSON"))]
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return [InvalidItem(None, ApiError(400, "Invalid JSON"))]
     except RecursionError:
         return [InvalidItem(None, ApiError(400, "JSON nested too deeply"))]
@@ -271,7 +271,7 @@ def _extract_cid(text: bytes) -> Cid | None:
     """Return the `cid` of an invalid item, or None if it is absent or cannot be decoded."""
     try:
         return _cid_decoder.decode(text).cid
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return None
 
 

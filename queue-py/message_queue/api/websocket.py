@@ -232,7 +232,7 @@ def accept_key(headers: Mapping[str, str]) -> str:
     key = headers.get("Sec-WebSocket-Key", "")
     try:
         is_valid = len(base64.b64decode(key, validate=True)) == 16
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         is_valid = False
     if not is_valid:
         raise web.HTTPBadRequest(text="Bad Sec-WebSocket-Key")

@@ -158,7 +158,7 @@ def read_records(file: BinaryIO, contents: Contents) -> Iterator[tuple[BackupRec
 def _check_header(line: bytes) -> None:
     try:
         header = msgspec.json.decode(line.removeprefix(codecs.BOM_UTF8), type=_Header)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise InvalidBackupError("this is not a file from `message-queue backup`") from None
     if header.version != VERSION:
         raise InvalidBackupError(f"format version {header.version} needs a later release")

@@ -106,7 +106,7 @@ class Producer:
             return await call.future
         try:  # A lone call needs no task.
             await self._attempt(line, [call], item)
-        except (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+        except Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit:
             call.future.cancel()
             self._continue(line)
             raise

@@ -76,6 +76,6 @@ def _c_handler_address() -> int | None:
 
         prototype = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)
         address: int | None = prototype(("PyOS_getsig", ctypes.pythonapi))(signal.SIGTERM)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
     return address

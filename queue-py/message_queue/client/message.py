@@ -143,7 +143,7 @@ class Message(AsyncOnly):
     def _decode_large_numbers(self) -> Any:
         try:
             return decode_exactly(self._delivery.fields.body)
-        except (msgspec.ValidationError, InvalidOperation):
+        except msgspec.ValidationError, InvalidOperation:
             raise ValueError(
                 f"message {self.id} contains a number that is too large to decode: use its `text`"
             ) from None

@@ -294,7 +294,7 @@ def _flatten(value: object) -> Steps[list[object]]:
 def _decode(text: bytes) -> object:
     try:
         return _decoder.decode(text)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return None
 
 

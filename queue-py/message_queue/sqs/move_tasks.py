@@ -160,7 +160,7 @@ class MoveTaskActions:
         """Handle `CancelMessageMoveTask`."""
         try:
             handle = _decode_handle(urlsafe_b64decode(params.TaskHandle))
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             raise invalid_value(
                 params.TaskHandle, "TaskHandle", "The task handle is malformed."
             ) from None

@@ -36,7 +36,7 @@ def read_ring(data_dir: Path) -> Membership | None:
     path = data_dir / FILE_NAME
     try:
         ring = decode(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (msgspec.MsgspecError, OSError) as error:
         raise DirectoryError(f"cannot read {path}: {error}") from error

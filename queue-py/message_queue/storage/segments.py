@@ -172,7 +172,7 @@ def list_segments(directory: Path) -> list[int]:
     """Return the numbers of the segments in a directory, oldest first."""
     try:  # Unlike `Path.glob`, this does not report an unreadable directory as empty.
         files = fnmatch.filter(os.listdir(directory), "segment-*.log")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     names = (name.removeprefix("segment-").removesuffix(".log") for name in files)
     return sorted(int(name) for name in names if name.isdecimal())

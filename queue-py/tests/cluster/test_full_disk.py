@@ -24,7 +24,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     with ExitStack() as stack:
         try:
             stack.enter_context(small_file_system(tmp_path / "data0", 16 << 20))
-        except (OSError, CalledProcessError):
+        except OSError, CalledProcessError:
             pytest.skip("needs Linux and permission to mount a tmpfs")
         yield tmp_path / "data0"
 

@@ -155,7 +155,7 @@ def _unwrap_token(text: str) -> str:
     """Return the token in the JSON that `token create` prints, or else `text` itself."""
     try:
         return msgspec.json.decode(text, type=NewToken).token
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return text
 
 

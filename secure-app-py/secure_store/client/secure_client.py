@@ -759,7 +759,7 @@ def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:
     """Copy a list of dictionaries, or raise a `TypeError` that names it."""
     try:
         return [dict(item) for item in items]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"{name} must be a list of dictionaries") from None
 
 

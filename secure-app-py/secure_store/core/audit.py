@@ -151,7 +151,7 @@ def parse_line(raw: bytes) -> ParsedLine | None:
     raw = normalize_line(raw)
     try:
         line = _decode(raw)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
     fields = msgspec.structs.asdict(line)
     mac = fields.pop("mac")

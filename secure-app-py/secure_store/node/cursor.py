@@ -36,7 +36,7 @@ def decrypt_cursor(token_key: bytes, text: str) -> str | None:
         raw = base64.urlsafe_b64decode(text[1:] + "=" * (-len(text[1:]) % 4))
         nonce, ciphertext = raw[:NONCE_BYTES], raw[NONCE_BYTES:]
         return _cipher(token_key).decrypt(nonce, ciphertext, None).rstrip(b"\0").decode()
-    except (InvalidTag, binascii.Error, ValueError):
+    except InvalidTag, binascii.Error, ValueError:
         return None
 
 

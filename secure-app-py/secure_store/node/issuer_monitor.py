@@ -131,7 +131,7 @@ class IssuerMonitor:
         schedule.due_at_s = started_s + RETRY_INTERVAL_S
         try:
             await self._fetch_and_store(path, schedule.config)
-        except (_MountChangedError, plan.OperationFailedError):
+        except _MountChangedError, plan.OperationFailedError:
             schedule.due_at_s = schedule.on_demand_at_s = -math.inf
         except (issuer.IssuerError, plan.WriteRejectedError, plan.OutcomeUnknownError) as e:
             if not schedule.has_failed:

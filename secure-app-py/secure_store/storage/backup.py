@@ -300,7 +300,7 @@ def _read_manifest(f: BinaryIO, path: Path) -> tuple[Manifest, bytes]:
     text = f.read(size)
     try:
         manifest = msgspec.json.decode(text, type=Manifest)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise BackupError(f"{path} is corrupt: the manifest cannot be read") from None
     sizes = [part.size for part in manifest.parts]
     if tuple(part.name for part in manifest.parts) != PARTS or min(sizes) < 0:
@@ -442,5 +442,5 @@ def restored_from(data_dir: Path) -> Manifest | None:
     """Return the manifest of the backup that this directory was restored from, or None."""
     try:
         return msgspec.json.decode((data_dir / "restored.json").read_bytes(), type=Manifest)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

@@ -238,7 +238,7 @@ class Keyring:
     def _unwrap(self, name: str, wrapped: bytes) -> bytes:
         try:
             return self._master.decrypt(wrapped[:NONCE_BYTES], wrapped[NONCE_BYTES:], name.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise CorruptDataError(f"the master key cannot decrypt {name!r}") from None
 
     @classmethod
@@ -298,7 +298,7 @@ def read_master_key(path: Path) -> bytes:
         )
     try:
         key = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         key = b""
     if len(key) != KEY_BYTES:
         raise ConfigError(f"master key {path}: expected base64 of {KEY_BYTES} bytes")

@@ -69,9 +69,9 @@ class Forwarder:
                     trace_request_ctx={"turn": turn},
                 ) as response:
                     yield response
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+        except aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError:
             raise _unreachable_error(definite=True) from None
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             raise _unreachable_error(definite=is_queued) from None
         finally:
             turn.close()
@@ -101,7 +101,7 @@ async def _send_once(
         return await send(request)
     except aiohttp.ClientConnectorError:
         raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError):
+    except aiohttp.ClientOSError, aiohttp.ServerDisconnectedError:
         raise _unreachable_error(definite=False) from None
 
 

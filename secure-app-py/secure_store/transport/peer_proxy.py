@@ -33,7 +33,7 @@ class PeerProxy:
                 target, authorization, RESPONSE_TIMEOUT_S, RESPONSE_TIMEOUT_S
             ) as response:
                 return response.status, await response.read()
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return None
 
     async def follow(
@@ -47,7 +47,7 @@ class PeerProxy:
                 ) as response:
                     if response.status == 200:
                         await _read_events(response.content, on_event)
-            except (aiohttp.ClientError, OSError, TimeoutError, ValueError):
+            except aiohttp.ClientError, OSError, TimeoutError, ValueError:
                 pass  # This node's own status already reports the unreachable peer.
             await asyncio.sleep(RECONNECT_DELAY_S)
 

@@ -322,7 +322,7 @@ def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> b
     try:
         certificate.verify_directly_issued_by(authority)
         return authority.public_key() != certificate.public_key()
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
 
 

@@ -92,7 +92,7 @@ def find_token(headers: Mapping[str, str]) -> str:
         return access.bearer_token(headers)
     try:
         return base64.b64decode(credentials, validate=True).decode().partition(":")[2]
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return ""
 
 

@@ -112,7 +112,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     with ExitStack() as stack:
         try:
             stack.enter_context(small_file_system(tmp_path / "data", 32 << 20))
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             pytest.skip("needs Linux and permission to mount a tmpfs")
         yield tmp_path / "data"
 

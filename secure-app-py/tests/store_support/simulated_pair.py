@@ -278,7 +278,7 @@ class SimulatedPair:
                 await self.open(host, method, path, body, headers, token=token) as response,
             ):
                 text = await response.text()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return Reply(0, {}, {})
         is_json = text.startswith(("{", "["))
         return Reply(response.status, json.loads(text) if is_json else {}, response.headers)

@@ -84,7 +84,7 @@ def compare(source: str, file: LabFile) -> Comparison:
     skeleton, solution = _describe_originals(file)
     try:
         parts = _describe_parts(source, file)
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return Comparison()  # Python cannot import the file either, which the grader reports.
     copied = tuple(
         name for name in solution if parts.get(name) == solution[name] and not file.tables

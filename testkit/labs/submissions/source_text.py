@@ -31,7 +31,7 @@ def _decode(data: bytes) -> str:
     for encoding in _list_encodings(data):
         try:
             return data.decode(encoding)
-        except (UnicodeError, LookupError):
+        except UnicodeError, LookupError:
             continue
     # An ANSI file does not name its code page. A wrong guess changes only non-ASCII characters.
     return data.decode("latin-1")

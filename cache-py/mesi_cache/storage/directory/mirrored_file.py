@@ -84,7 +84,7 @@ class MirroredFile(Generic[T]):
             with self._mirror_path.open("r+b") as mirror:
                 mirror.write(content.ljust(os.fstat(mirror.fileno()).st_size))
                 files.flush_and_sync(mirror)
-        except (FileNotFoundError, PermissionError):  # Root may have left the file behind.
+        except FileNotFoundError, PermissionError:  # Root may have left the file behind.
             files.write_durably(self._mirror_path, content)
         files.write_durably(self.path, content)
         self._value = value
@@ -117,7 +117,7 @@ class MirroredFile(Generic[T]):
             fields = checked_json.decode(path.read_bytes(), dict[str, Any])
             generation = msgspec.convert(fields.pop("generation", 0), int)
             return _Copy(path, generation, msgspec.convert(fields, self._value_type))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return _Copy(path)
         except (OSError, msgspec.MsgspecError) as e:
             if isinstance(e, OSError) and not indicates_damage(e, path):

@@ -370,7 +370,7 @@ def as_json(body: bytes, max_bytes: int = MAX_VALUE_BYTES) -> bytes:
         return UNREADABLE
     try:
         text = compact(body)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError:
         try:
             text = msgspec.json.encode(body.decode())
         except UnicodeError:

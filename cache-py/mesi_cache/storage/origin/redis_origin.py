@@ -277,7 +277,7 @@ class RedisOrigin:
         try:
             async with asyncio.timeout(timeout_s):
                 yield
-        except (TimeoutError, self._errors.TimeoutError):
+        except TimeoutError, self._errors.TimeoutError:
             reason = f"{self._description}: no response within {timeout_s:.2g} s"
             raise StoreUnavailableError(reason) from None
         except self._failure_types as e:

@@ -156,7 +156,7 @@ def hold_and_exit(
         _exit_on_conflict(options, f"{name} is {state}")
     except LockTimeout:
         _exit_on_conflict(options, f"timed out after {options.wait_s:g} s waiting for {name}")
-    except (LeaseLost, subprocesses.LeaseExpiring):
+    except LeaseLost, subprocesses.LeaseExpiring:
         commands.fail(
             f"{name} was lost: its lease could not be renewed in time, or it was released by "
             "another client",

@@ -105,7 +105,7 @@ def duration_type(minimum_s: float = 0.0) -> Callable[[str], float]:
         number = text.rstrip("mshd")
         try:
             seconds = float(number) * _SECONDS_PER_UNIT[text[len(number) :] or "s"]
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             message = f"{text!r} is not a duration such as 30, 500ms, 5m, 2h or 1d"
             raise click.BadParameter(message) from None
         if not minimum_s <= seconds <= MAX_DURATION_S:

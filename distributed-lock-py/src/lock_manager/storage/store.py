@@ -236,7 +236,7 @@ class Store:
         self.latency.start()
         try:
             seq = self._database.commit(batch)
-        except (DiskFullError, CorruptStoreError):  # The thread retries, and handles the cause.
+        except DiskFullError, CorruptStoreError:  # The thread retries, and handles the cause.
             self.latency.finish(has_synced=False)
             self._inline_batch = [*batch, *self._inline_batch]
             self._send_to_thread(_Task.WAKE)

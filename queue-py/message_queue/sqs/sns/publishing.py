@@ -214,7 +214,7 @@ def _select_text(params: Notification) -> str:
         texts = msgspec.json.decode(params.Message, type=dict[str, Any])
         # msgspec is the stricter parser, but it hides duplicate keys.
         pairs = json.loads(params.Message, object_pairs_hook=list)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         raise invalid("Message Structure", "JSON message body failed to parse") from None
     if len(pairs) > len(texts):
         raise invalid("Message Structure", "Duplicate keys in JSON message body")
@@ -233,6 +233,6 @@ def _filter_value(value: AttributeValue) -> object:
         return text
     try:
         items = msgspec.json.decode(text)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return []  # SNS accepts invalid JSON, which matches no value.
     return [] if items is None else items

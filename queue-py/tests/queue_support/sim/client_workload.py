@@ -148,7 +148,7 @@ class Worker:
             history.fail(ack)
         except QueueError:
             self.workload.coverage.hit("ack in doubt")
-        except (HandlerError, TimeoutError):
+        except HandlerError, TimeoutError:
             history.fail(ack)
         else:
             self.workload.coverage.hit(f"done: {kind}")

@@ -158,7 +158,7 @@ class World(SimCluster):
                     async with session.request(method, url, json=body) as response:
                         if response.status < 300:
                             return await response.json() if response.status != 204 else None
-            except (aiohttp.ClientError, OSError):
+            except aiohttp.ClientError, OSError:
                 pass
             await self.sleep(0.05)
 

@@ -236,7 +236,7 @@ class ServerCluster:
                 self.session.request(method, url, json=body, headers=headers) as response,
             ):
                 return response.status, json.loads(await response.read() or b"{}")
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return 0, {}
 
     async def call(

@@ -64,7 +64,7 @@ def test_exit_after_a_stop_signal_is_an_interruption(handler: Any) -> None:
     def job() -> None:
         try:
             signal.raise_signal(signal.SIGTERM)
-        except (RuntimeError, KeyboardInterrupt):
+        except RuntimeError, KeyboardInterrupt:
             sys.exit(1)
 
     assert is_interrupted(job, handler)

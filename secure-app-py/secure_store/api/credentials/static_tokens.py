@@ -39,5 +39,5 @@ async def _fetch_peer_names(context: RequestContext) -> list[str] | None:
         return (
             None if response is None else msgspec.json.decode(response[1], type=_TokenPage).static
         )
-    except (TimeoutError, msgspec.MsgspecError):
+    except TimeoutError, msgspec.MsgspecError:
         return None

@@ -85,7 +85,7 @@ def _open_session(config: IssuerConfig) -> aiohttp.ClientSession:
         try:
             # A byte order mark or a comment outside the PEM blocks need not be ASCII.
             context.load_verify_locations(cadata=config.ca_pem.encode("ascii", "ignore").decode())
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             raise IssuerError("the CA setting must contain certificates in PEM format") from None
     headers = {"Accept-Encoding": "identity"}  # Decompression would bypass the size limit.
     return new_session(context, headers=headers, auto_decompress=False)

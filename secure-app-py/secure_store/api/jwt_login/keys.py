@@ -55,7 +55,7 @@ def from_pem(text: str) -> PublicKey:
             key: object = x509.load_pem_x509_certificate(text.encode()).public_key()
         else:
             key = serialization.load_pem_public_key(text.encode())
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise ValueError("expected a public key or a certificate in PEM format") from None
     return _to_public_key(key)
 

@@ -79,7 +79,7 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
                 payload = jwt.PyJWS(key.algorithms).decode(text, load(key), key.algorithms).decode()
                 subject = msgspec.json.decode(payload, type=_StandardClaims).sub
                 return SignedJwt(text, key, subject, payload)
-    except (jwt.PyJWTError, msgspec.DecodeError, UnicodeError, RecursionError):
+    except jwt.PyJWTError, msgspec.DecodeError, UnicodeError, RecursionError:
         raise JwtRejectedError("the JWT is malformed") from None
     raise UnknownKeyError("no known key of the issuer verifies the signature")
 

@@ -60,7 +60,7 @@ async def upload(service: Service, key: str, compressed: bytes) -> tuple[Op, ...
 async def _write(service: Service, *ops: Op) -> None:
     try:
         await service.writes.write(Write(ops, lambda _: b""))
-    except (OperationFailedError, OutcomeUnknownError):
+    except OperationFailedError, OutcomeUnknownError:
         # The value itself is unchanged, whatever becomes of this write.
         raise ApiError(503, "The upload was interrupted", definite=True) from None
 

@@ -110,7 +110,7 @@ def _prepare_approle_login(role_id: str | None, file: str | None, out: str | Non
         )
     try:
         stored = msgspec.json.decode(text, type=NewSecretId)
-    except (msgspec.DecodeError, UnicodeError):  # The text is the secret ID alone.
+    except msgspec.DecodeError, UnicodeError:  # The text is the secret ID alone.
         stored = NewSecretId(role_id="", secret_id=text, accessor="")
     role_id = role_id or stored.role_id or encoding.strip(os.environ.get(ROLE_ID_VARIABLE, ""))
     if not role_id:

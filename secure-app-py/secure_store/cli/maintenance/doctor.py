@@ -324,7 +324,7 @@ def _check_backups(context: DoctorContext) -> list[str]:
         for path in directory.iterdir():
             try:
                 manifest = read_manifest(path)
-            except (BackupError, OSError):
+            except BackupError, OSError:
                 continue
             if manifest.cluster_id == context.state.cluster_id:
                 backups.append((path.stat().st_mtime, path))

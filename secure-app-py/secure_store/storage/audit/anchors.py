@@ -40,7 +40,7 @@ def has_valid_signature(public_key: bytes, checkpoint: Checkpoint) -> bool:
     try:
         key = Ed25519PublicKey.from_public_bytes(public_key)
         key.verify(bytes.fromhex(checkpoint.signature), checkpoint.signed_text())
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 
@@ -117,7 +117,7 @@ def read_pinned_key(path: Path) -> PinnedKey:
     with path.open("rb") as f:
         try:
             return msgspec.json.decode(f.readline(), type=PinnedKey)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             raise AnchorError(f"{path} does not begin with a public key") from None
 
 
@@ -138,7 +138,7 @@ def parse_checkpoints(pin: PinnedKey, lines: Iterable[bytes]) -> list[Checkpoint
     for number, line in enumerate(lines, 2):
         try:
             checkpoint = msgspec.json.decode(line, type=Checkpoint)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             raise AnchorError(f"line {number} is not a checkpoint") from None
         if not has_valid_signature(key, checkpoint):
             raise AnchorError(f"line {number} is not signed by {pin.node}")

@@ -46,7 +46,7 @@ def read_start_marker(log: Path) -> StartMarker | None:
     """Return a log's start marker without verifying it, or None if it is missing or malformed."""
     try:
         return msgspec.json.decode(start_marker_path(log).read_bytes(), type=StartMarker)
-    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
+    except FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError:
         return None  # Without a marker, the log must start at entry 1.
 
 

@@ -161,7 +161,7 @@ class Database(StateTables):
             for row_id, header in self._iter_row_headers():
                 set_hash ^= self.row_hash(row_id, header)
                 rows += 1
-        except (TypeError, AttributeError):  # Corruption has changed the SQLite type of a column.
+        except TypeError, AttributeError:  # Corruption has changed the SQLite type of a column.
             raise CorruptDataError("a stored row has the wrong type") from None
         if summary is None:
             return  # The database is empty.
@@ -376,7 +376,7 @@ class Database(StateTables):
             with temp_path.open("rb+") as f:
                 sync(f.fileno())
             replace(temp_path, path)
-        except (sqlite3.Error, OSError):
+        except sqlite3.Error, OSError:
             temp_path.unlink(missing_ok=True)
             raise
         sync_directory(path.parent)

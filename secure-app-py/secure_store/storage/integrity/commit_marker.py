@@ -87,7 +87,7 @@ def read_marker(data_dir: Path) -> CommitMarker | None:
         if indicates_damage(e, data_dir / FILE_NAME):
             return None
         raise ConfigError(f"{data_dir / FILE_NAME}: {e.strerror or e}") from e
-    except (struct.error, msgspec.DecodeError):
+    except struct.error, msgspec.DecodeError:
         return None
 
 

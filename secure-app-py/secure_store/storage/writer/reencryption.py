@@ -41,7 +41,7 @@ class ReencryptionJob:
         try:
             with database.transaction():
                 return self._reencrypt_next_rows(database)
-        except (sqlite3.Error, OSError):
+        except sqlite3.Error, OSError:
             self._table_index, self._last_sort_value, self.reencrypted_rows, self.corrupt_rows = (
                 saved
             )

@@ -125,7 +125,7 @@ def test_flipped_anchor_byte_is_rejected_or_harmless(tmp_path) -> None:
         anchors.path.write_bytes(bytes(flipped))
         try:
             _, actual = read_anchors(anchors.path)
-        except (AnchorError, ValueError):
+        except AnchorError, ValueError:
             continue
         assert [anchor.seq for anchor in actual] == [anchor.seq for anchor in original], offset
 

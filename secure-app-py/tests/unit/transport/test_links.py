@@ -319,7 +319,7 @@ async def test_tls_12_allows_only_forward_secret_aead_ciphers(certs: Path) -> No
             context.set_ciphers(ciphers + ":@SECLEVEL=0")
             try:
                 _, writer = await asyncio.open_connection(host, port, ssl=context)
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 assert not is_accepted
                 continue
             assert is_accepted, ciphers
