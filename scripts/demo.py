@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
-from typing import TypeVar
 
 import clusters
 from clusters import RunningNode, running_nodes
@@ -37,8 +36,6 @@ from services import (
     select_services,
 )
 from shells import PowerShell, Shell, pop_calling_shell
-
-T = TypeVar("T")
 
 # How long to wait for an asynchronous event, such as an election or a log line.
 POLL_TIMEOUT_S = 20
@@ -71,7 +68,7 @@ def expect_exactly(response: Response, status: int, body: str) -> None:
     check(response == Response(status, body), f"exactly {status} {body}", response)
 
 
-def poll(function: Callable[[], T | None], failure_message: str) -> T:
+def poll[T](function: Callable[[], T | None], failure_message: str) -> T:
     """Call `function` until it returns a true value, and return that value."""
     deadline = time.monotonic() + POLL_TIMEOUT_S
     while not (result := function()):

@@ -5,9 +5,7 @@ from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
 from random import Random
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 BLOCK_BYTES: Final = 4096
 
@@ -76,7 +74,7 @@ def _choose_offset(content: bytes, rng: Random) -> int | None:
     return offset
 
 
-def sample_matrix(cases: Sequence[T], count: int) -> list[T]:
+def sample_matrix[T](cases: Sequence[T], count: int) -> list[T]:
     """Return a fixed sample of a test matrix, or every case if `DISK_MATRIX=all` is set."""
     if os.environ.get("DISK_MATRIX") == "all" or count >= len(cases):
         return list(cases)

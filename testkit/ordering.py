@@ -10,7 +10,7 @@ leaves the short files for the end. It never changes which tests run. Enable it 
 """
 
 from itertools import chain, zip_longest
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import pytest
 
@@ -26,10 +26,7 @@ class CollectedItem(Protocol):
         """Return the marker with this name, or None."""
 
 
-T = TypeVar("T", bound=CollectedItem)
-
-
-def interleave_files(tests: list[T]) -> list[T]:
+def interleave_files[T: CollectedItem](tests: list[T]) -> list[T]:
     """Reorder tests so that cluster files and CPU-bound files alternate.
 
     The tests of one file stay together and keep their order. Simulations come first among the
@@ -51,7 +48,7 @@ def interleave_files(tests: list[T]) -> list[T]:
     return list(chain.from_iterable(chain.from_iterable(pairs)))
 
 
-def _has_marker(file_tests: list[T], name: str) -> bool:
+def _has_marker[T: CollectedItem](file_tests: list[T], name: str) -> bool:
     return any(test.get_closest_marker(name) is not None for test in file_tests)
 
 

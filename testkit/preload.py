@@ -23,9 +23,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 from random import Random
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
-T = TypeVar("T")
 RunCommand = Callable[[str], Awaitable[str]]
 """Runs a subcommand of the service against the cluster, and returns its output."""
 
@@ -60,7 +59,7 @@ def add_preload_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def _for_each(
+async def _for_each[T](
     items: Iterable[T], function: Callable[[T], Awaitable[object]], concurrency: int
 ) -> None:
     """Call a function for each item, with a limited number of calls in flight."""

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from mesi_cache.blocking.shared_caches import get_client, get_node
 from mesi_cache.client.http_client import DEFAULT_TIMEOUT_S
@@ -32,7 +32,6 @@ from mesi_cache.vendor.nodekit.client.arguments import read_timeout
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Secrets = tuple[str | bytes | None, Iterable[str | bytes]]
 """The framework's secret key, and its earlier secret keys."""
 Create = Callable[[Any], bool]
@@ -347,7 +346,7 @@ class WebCache:
 
     # --- Outages ---
 
-    def _attempt(
+    def _attempt[T](
         self,
         cache_key: str | None,
         call: Callable[[], T],
@@ -361,7 +360,7 @@ class WebCache:
             return call()
         return self._ignore_outage(cache_key, call, on_outage, is_delete=is_delete)
 
-    def _attempt_many(
+    def _attempt_many[T](
         self,
         cache_keys: Collection[str],
         call: Callable[[Collection[str]], T],
@@ -379,7 +378,7 @@ class WebCache:
         keys = keys or list(cache_keys)  # `_ignore_outage` then skips the whole call.
         return self._ignore_outage(keys[0], lambda: call(keys), on_outage, is_delete=is_delete)
 
-    def _ignore_outage(
+    def _ignore_outage[T](
         self, cache_key: str | None, call: Callable[[], T], on_outage: T, *, is_delete: bool = False
     ) -> T:
         if self._guard.is_down(cache_key, is_delete=is_delete):

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from ..formats import encoding
 from .addresses import Address
@@ -32,8 +32,6 @@ from .nat import NO_NAT, Nat
 
 Field = dataclasses.Field[Any]
 _RawValue = tuple[str, str]  # A flag or an environment variable, and its text.
-T = TypeVar("T")
-C = TypeVar("C")
 
 Right = Literal["read", "send", "receive", "write", "admin"]
 """What an entry of `--tokens_file` permits."""
@@ -62,7 +60,7 @@ class HelpRequested(Exception):
     """The arguments contain `--help`. The message is the help text."""
 
 
-def setting(
+def setting[T](
     parse: Callable[[str], T],
     help: str,
     *,
@@ -106,7 +104,7 @@ def setting(
     return field(default=default, metadata=metadata, repr=not secret_variable)
 
 
-def load(
+def load[C](
     config_class: type[C],
     argv: Sequence[str],
     environ: Mapping[str, str],

@@ -7,11 +7,8 @@ files of earlier releases have no such field, and are read without a check.
 
 import re
 import zlib
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 _CHECKSUM_FIELD = re.compile(rb',?"crc32":"([0-9a-f]{8})"\}\s*\Z')
 
@@ -35,7 +32,7 @@ def has_checksum(text: bytes) -> bool:
     return _CHECKSUM_FIELD.search(text) is not None
 
 
-def decode(text: bytes, value_type: type[T]) -> T:
+def decode[T](text: bytes, value_type: type[T]) -> T:
     """Verify the checksum if there is one, and decode the object.
 
     Raises:

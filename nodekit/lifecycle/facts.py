@@ -2,11 +2,8 @@
 
 from collections.abc import Mapping
 from enum import Enum, StrEnum
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 
 class Condition(StrEnum):
@@ -162,7 +159,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     processes: Mapping[str, int] = {}
     detail: bytes = b""
 
-    def decode_detail(self, detail_type: type[T]) -> T:
+    def decode_detail[T](self, detail_type: type[T]) -> T:
         """Decode `detail`. An invalid one proves nothing, so it becomes the type's defaults."""
         try:
             return msgspec.msgpack.decode(self.detail, type=detail_type)

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, Generic, TypeVar
+from typing import IO, Any
 
 import msgspec
 
@@ -30,7 +30,6 @@ MOVED_MESSAGE = "{} was moved or unmounted: put it back, and start the node agai
 _SERVICE_FIELD = re.compile(
     rb'"service": *"(lock_manager|(?:message_)?queue|mesi_cache|secure_store)'
 )
-IdentityT = TypeVar("IdentityT", bound=msgspec.Struct)
 
 
 class _Incarnation(msgspec.Struct, frozen=True):
@@ -48,7 +47,7 @@ class DirectoryInUseError(ConfigError):
     """Another process has locked the directory."""
 
 
-class DataDir(Generic[IdentityT]):
+class DataDir[IdentityT: msgspec.Struct]:
     """An open, locked data directory.
 
     The lock is released by `close()` or when the process exits.
@@ -176,7 +175,9 @@ def is_in_use(path: Path) -> bool:
         return False
 
 
-def stored_identity(path: Path, identity_type: type[IdentityT]) -> IdentityT | None:
+def stored_identity[IdentityT: msgspec.Struct](
+    path: Path, identity_type: type[IdentityT]
+) -> IdentityT | None:
     """Return the identity in a data directory, or None if it has none.
 
     Raises:

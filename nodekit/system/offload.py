@@ -15,20 +15,19 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from .process import tune_garbage_collector
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 # A document with fewer JSON tokens than this is parsed in the node's own process. Parsing takes at
 # most a microsecond per token.
 MIN_OFFLOAD_TOKENS = 4096
 _WORKER_SCRIPT = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
 
 
-async def run_offloaded(work: Callable[..., T], text: bytes, *args: object) -> T:
+async def run_offloaded[T](work: Callable[..., T], text: bytes, *args: object) -> T:
     """Return `work(text, *args)`, computed in the worker process if `text` is expensive to parse.
 
     `work` must be a module-level function without side effects. Its exceptions are raised here.
@@ -60,7 +59,7 @@ class Worker:
         self.thread = ThreadPoolExecutor(1, "json")
         self.process: subprocess.Popen[bytes] | None = None
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in the worker process.
 
         If the process fails, run `work` in this process instead. The next call starts a new worker.

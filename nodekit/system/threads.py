@@ -9,10 +9,6 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class ExitSafeExecutor(ThreadPoolExecutor):
@@ -24,7 +20,7 @@ class ExitSafeExecutor(ThreadPoolExecutor):
 
     _is_shut_down = False
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule `fn`, or run it immediately if the interpreter is exiting."""
         try:
             return super().submit(fn, *args, **kwargs)
@@ -50,7 +46,7 @@ class ExitSafeExecutor(ThreadPoolExecutor):
 _pools = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, ExitSafeExecutor]()
 
 
-def run_in_thread(function: Callable[..., T], *args: object) -> asyncio.Future[T]:
+def run_in_thread[T](function: Callable[..., T], *args: object) -> asyncio.Future[T]:
     """Call `function` in a worker thread that only nodes use, with the caller's context."""
     loop = asyncio.get_running_loop()
     if loop not in _pools:

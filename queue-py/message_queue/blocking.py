@@ -26,7 +26,7 @@ from copy import copy
 from functools import partial, wraps
 from threading import current_thread
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from message_queue import _compat, client
 from message_queue.client import (
@@ -69,11 +69,7 @@ __all__ = [
 ]
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-def _wrap_request(
+def _wrap_request[**P, T](
     function: Callable[Concatenate[client.QueueClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[QueueClient, P], T]:
     """Wrap a method of the client, so that it leaves no timers behind in uWSGI's master process.
@@ -92,7 +88,7 @@ def _wrap_request(
     return call
 
 
-def _wrap_settlement(
+def _wrap_settlement[**P](
     function: Callable[Concatenate[client.Message, P], Coroutine[Any, Any, None]],
 ) -> Callable[Concatenate[Message, P], None]:
     """Wrap a method that settles a message, so that it completes even if the caller is interrupted.
@@ -108,9 +104,9 @@ def _wrap_settlement(
     return call
 
 
-def _release_unreceived(
-    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message, None]],
-) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[Message, None]]:
+def _release_unreceived[**P](
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message]],
+) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[Message]]:
     """Wrap `consume`, so that a message that never reaches the caller returns to its queue.
 
     That happens if an exception from a signal handler interrupts the caller just as a message
@@ -120,7 +116,7 @@ def _release_unreceived(
     @wraps(consume)
     async def call(
         self: client.QueueClient, /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         message = None
         try:
             async with aclosing(consume(self, *args, **kwargs)) as messages:
@@ -133,16 +129,14 @@ def _release_unreceived(
     return call
 
 
-def _wrap_consume(
-    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message, None]],
-) -> Callable[Concatenate[QueueClient, P], Generator[Message, None, None]]:
+def _wrap_consume[**P](
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message]],
+) -> Callable[Concatenate[QueueClient, P], Generator[Message]]:
     """Wrap `consume` as a generator that starts a new subscription in a forked child."""
     subscribe = wrap_iterator(_release_unreceived(consume), _mark_received)
 
     @wraps(subscribe)
-    def call(
-        self: QueueClient, /, *args: P.args, **kwargs: P.kwargs
-    ) -> Generator[Message, None, None]:
+    def call(self: QueueClient, /, *args: P.args, **kwargs: P.kwargs) -> Generator[Message]:
         pid, self._has_consumed = None, True
         while pid != os.getpid():
             pid = os.getpid()

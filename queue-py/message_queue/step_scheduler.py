@@ -11,10 +11,9 @@ through four processes, and an extra iteration in each of them adds directly to 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice
-from typing import TypeVar, TypeVarTuple
+from typing import TypeVarTuple
 
 Ts = TypeVarTuple("Ts")
-T = TypeVar("T")
 CHUNK_SIZE = 100
 
 
@@ -62,7 +61,7 @@ class StepScheduler:
                 callback()
 
 
-async def iter_chunks(items: Iterable[T]) -> AsyncIterator[list[T]]:
+async def iter_chunks[T](items: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yield `items` in chunks, one per event loop iteration, so that other tasks can run."""
     iterator = iter(items)
     while chunk := list(islice(iterator, CHUNK_SIZE)):

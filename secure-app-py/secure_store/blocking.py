@@ -74,7 +74,7 @@ class _SocketClient(client.SecureClient):
     def _create_transport(self) -> Transport:
         return SocketTransport()
 
-    def run_watch(self, prefix: str, last_id: str, *, exact: bool) -> Generator[Change, None, None]:
+    def run_watch(self, prefix: str, last_id: str, *, exact: bool) -> Generator[Change]:
         """Start a watch and yield a placeholder. Then yield the changes."""
         watch = self._create_watch(prefix, last_id)
         try:
@@ -135,7 +135,7 @@ class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
 
     def watch(
         self, prefix: str = "", *, last_id: str = "", exact: bool = False
-    ) -> Generator[Change, None, None]:
+    ) -> Generator[Change]:
         """Connect, and return the changes of keys as they happen.
 
         To keep a copy of some keys, call this method, read the keys, and then iterate. If the

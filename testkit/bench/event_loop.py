@@ -3,12 +3,10 @@
 import asyncio
 from collections.abc import Coroutine
 from importlib import import_module
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_with_uvloop(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_with_uvloop[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on uvloop, as the nodes do, or on asyncio's loop if uvloop is missing."""
     try:
         loop_factory = import_module("uvloop").new_event_loop

@@ -20,13 +20,12 @@ import struct
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from testkit.cluster.ports import Reservation
 from testkit.vendor.listeners import start_accepting
 
 Direction = Literal["forward", "backward", "both"]
-T = TypeVar("T")
 
 _CHUNK_BYTES: Final = 65_536
 _MAX_QUEUED_CHUNKS: Final = 64
@@ -80,7 +79,7 @@ class _LoopThread:
             self._loop.close()
             self._loop = self._thread = None
 
-    def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a short coroutine on the proxies' loop and return its result."""
         assert self._loop is not None, "the proxy loop is not running because every proxy is closed"
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_CALL_TIMEOUT_S)

@@ -5,12 +5,11 @@ import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable, Container
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 from testkit.cluster.http import Outcome, Reply
 from testkit.history import History, Operation
 
-T = TypeVar("T")
 # A factor for every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE
 # is the former name of the environment variable.
 TIMEOUT_SCALE: Final = float(
@@ -21,7 +20,7 @@ SUCCESS_STATUSES: Final = range(200, 300)
 
 
 @overload
-async def until(
+async def until[T](
     condition: Callable[[], Awaitable[T | None]],
     what: str = "",
     *,
@@ -29,7 +28,7 @@ async def until(
     poll_s: float = 0.02,
 ) -> T: ...
 @overload
-async def until(
+async def until[T](
     condition: Callable[[], T | None],
     what: str = "",
     *,
@@ -62,7 +61,7 @@ async def until(
         await asyncio.sleep(poll_s)
 
 
-def until_blocking(
+def until_blocking[T](
     condition: Callable[[], T | None],
     what: str = "",
     *,

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -54,7 +54,6 @@ _CLIENT_REQUESTS = (
         is_cancelable=True,
     ),
 )
-F = TypeVar("F", ClientFrame, NodeFrame)
 
 
 def _create_exchanges(node: Node) -> list[Exchange]:
@@ -93,7 +92,9 @@ def _encode(pieces: Sequence[Piece]) -> bytes:
     )
 
 
-def _decode(traffic: bytes, frame_type: type[F]) -> tuple[list[F], bytes]:
+def _decode[F: (ClientFrame, NodeFrame)](
+    traffic: bytes, frame_type: type[F]
+) -> tuple[list[F], bytes]:
     """Return the leading valid frames and the remaining bytes, without using `FrameReader`."""
     frames = []
     while len(traffic) >= (end := _PREFIX_BYTES + int.from_bytes(traffic[:_PREFIX_BYTES])):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from testkit.rehearsal.steps import (
     cache,
@@ -22,8 +22,6 @@ from testkit.rehearsal.steps.faults import FAULTS_BY_KIND
 from testkit.rehearsal.steps.step import Step
 from testkit.rehearsal.steps.upgrades import UPGRADES
 
-T = TypeVar("T")
-
 PROCEDURES: Final = [
     *lock.PROCEDURES,
     *queue.PROCEDURES,
@@ -39,7 +37,7 @@ FAULTS: Final = [fault for faults in FAULTS_BY_KIND.values() for fault in faults
 STEPS: Final = {str(step): step for step in (*PROCEDURES, *DRILLS, *FAULTS)}
 
 
-def _shuffle_forever(items: Sequence[T], rng: Random) -> Iterator[T]:
+def _shuffle_forever[T](items: Sequence[T], rng: Random) -> Iterator[T]:
     """Yield every item once in random order, and repeat that."""
     while True:
         yield from rng.sample(items, len(items))

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from multiprocessing import get_all_start_methods, get_context
 from pathlib import Path
 from random import Random
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from testkit.sim.coverage import Coverage
 from testkit.sim.disk import DiskSettings
@@ -30,12 +30,10 @@ from testkit.sim.network import LinkSettings
 from testkit.sim.trace import Trace
 from testkit.sim.world import Host, Node, World
 
-N = TypeVar("N", bound=Node)
-
 MIN_PARALLEL_SEEDS = 8  # With fewer seeds, starting the workers takes longer than it saves.
 
 
-class Harness(Generic[N]):
+class Harness[N: Node]:
     """The service-specific part of a simulation. Each run creates one instance.
 
     Subclasses must override `build()`. The other methods are optional.
@@ -62,7 +60,7 @@ class Harness(Generic[N]):
 
 
 @dataclass(frozen=True, slots=True)
-class Scenario(Generic[N]):
+class Scenario[N: Node]:
     """The definition of a simulation.
 
     Attributes:
@@ -135,7 +133,7 @@ class Watcher(Protocol):
         """Handle a step of the clock, including a step that violated an invariant."""
 
 
-def run(
+def run[N: Node](
     scenario: Scenario[N],
     seed: int,
     *,

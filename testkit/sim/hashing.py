@@ -9,12 +9,10 @@ import asyncio
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class NumberedTask(asyncio.Task[T]):
+class NumberedTask[T](asyncio.Task[T]):
     """A task whose hash is a serial number. The hash of `asyncio.Task` cannot be replaced."""
 
     def __init__(self, number: int, *arguments: Any, **options: Any) -> None:

@@ -29,14 +29,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
 from functools import cache, partial
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 from testkit.sim.time_scale import FAST, SyncQueue
 from testkit.sim.tls import shake_hands
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process, run_virtually
 
-T = TypeVar("T")
 Address = tuple[str, int]
 
 HIGH_WATER_BYTES = 64 << 10
@@ -581,7 +580,7 @@ def _tls_error() -> ssl.SSLError:
     return ssl.SSLError(1, "[SSL: WRONG_VERSION_NUMBER] wrong version number")
 
 
-def run_streaming(main: Callable[[StreamLoop], Coroutine[Any, Any, T]], rng: Random) -> T:
+def run_streaming[T](main: Callable[[StreamLoop], Coroutine[Any, Any, T]], rng: Random) -> T:
     """Run `main(loop)` like `run_virtually()`, but on a `StreamLoop`."""
     # aiohttp expires idle connections by this clock, so the machine's speed would change the run.
     with mock.patch("aiohttp.connector.monotonic", _read_loop_time, create=True):

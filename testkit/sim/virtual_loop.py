@@ -28,15 +28,13 @@ from functools import partial
 from itertools import count
 from random import Random
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from testkit.sim.hashing import NumberedTask, numbered_hashes
 
 POLL_INTERVAL_S = 0.05
 _START_THREAD = "start_thread_or_greenlet"  # The source of earlier releases lacks it.
-T = TypeVar("T")
-L = TypeVar("L", bound="VirtualLoop")
 
 _current_process: ContextVar[Process | None] = ContextVar("process", default=None)
 
@@ -75,7 +73,7 @@ class Process:
         """Schedule a call in this process after `delay_s` of virtual time."""
         self._loop.call_later(delay_s, function, *arguments, context=self.context)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in this process."""
         return self._loop.create_task(coroutine, context=self.context)
 
@@ -214,7 +212,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 self.retain_tasks()  # A `finally` block may have created further tasks.
         self._retained_tasks = []
 
-    def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
+    def run_in_executor[T](  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
         """Call `function` immediately, and deliver its result after a short virtual delay."""
@@ -241,7 +239,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _executor_delay_s(self) -> float:
         return self._rng.uniform(*self._executor_ms) / 1000
 
-    def _create_retained_task(
+    def _create_retained_task[T](
         self, _: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], **options: Any
     ) -> asyncio.Task[T]:
         task: asyncio.Task[T] = NumberedTask(
@@ -299,7 +297,7 @@ def _refuse_to_gather(*awaitables: object, **_: object) -> None:
     raise RuntimeError("no running event loop")
 
 
-def _set_result(future: asyncio.Future[T], result: T) -> None:
+def _set_result[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)
 
@@ -319,7 +317,7 @@ def _inline_token_functions() -> Iterator[None]:
         yield
 
 
-def run_virtually(
+def run_virtually[L: VirtualLoop, T](
     main: Callable[[L], Coroutine[Any, Any, T]],
     rng: Random,
     loop_factory: Callable[[Random], L] = VirtualLoop,  # type: ignore[assignment]

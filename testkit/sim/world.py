@@ -7,7 +7,7 @@ and lets the harness check its invariants after each event.
 
 from collections.abc import Callable, Coroutine
 from random import Random
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from testkit.history import History
 from testkit.sim import tasks
@@ -41,9 +41,6 @@ class Node(Protocol):
 
     def on_sync_done(self, token: Any) -> None:
         """Handle a completed sync. All writes before `disk.sync(token)` are now durable."""
-
-
-N = TypeVar("N", bound=Node)
 
 
 class Host:
@@ -144,7 +141,7 @@ class Host:
         self._timers.clear()
 
 
-class World(Generic[N]):
+class World[N: Node]:
     """The cluster of one run. A harness can inspect `nodes` and inject its own faults.
 
     `build` creates the node object for each incarnation, and `check` is called with a node's name

@@ -14,14 +14,13 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from testkit.visualize import sources
 from testkit.visualize.recording import Code, Execution, Recording
 from testkit.visualize.sources import Function, TableRow
 
 TraceFunction = Callable[[FrameType, Any, Any], Any]
-F = TypeVar("F", bound=Callable[..., Any])
 
 # Files outside the cores whose functions are all observers.
 _OBSERVER_FILES: Final = ("view.py", "invariants.py", "explain.py")
@@ -30,7 +29,7 @@ _PLUMBING_FACTOR: Final = 0.3
 _observer_code: set[CodeType] = set()
 
 
-def observer(function: F) -> F:
+def observer[F: Callable[..., Any]](function: F) -> F:
     """Mark a function that only displays or checks the state. Its calls of a core are not shown."""
     _observer_code.add(function.__code__)
     return function

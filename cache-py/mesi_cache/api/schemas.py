@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -35,7 +35,6 @@ WriteIdText = Annotated[str, Meta(pattern=f"^{WRITE_ID_PATTERN}$")]
 Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 KeyOperation = tuple[str, records.Operation]
-T = TypeVar("T")
 _WRITE_ID = re.compile(WRITE_ID_PATTERN)
 _ONLY_WRITE_ID = re.compile(rf"/[a-z]+\?write_id={WRITE_ID_PATTERN}")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
@@ -249,7 +248,7 @@ class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     after: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""
 
 
-def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+def decode_json[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """Decode `body` with `decoder`, or raise a 400 `ApiError`."""
     value = json_body.decode(body, decoder)
     body = encoding.to_utf8(body)

@@ -3,17 +3,14 @@
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, overload
 
 from mesi_cache.blocking.memoized import Memoized, ResultSource
 from mesi_cache.operations import CacheOperations
 from mesi_cache.vendor.nodekit.client.transport.socket_transport import run_inline
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _in_calling_thread(
+def _in_calling_thread[**P, T](
     method: Callable[Concatenate[CacheOperations, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingCache, P], T]:
     """Turn a cache operation into a blocking method."""
@@ -58,9 +55,9 @@ class BlockingCache(ABC):
     clear = _in_calling_thread(CacheOperations.clear)
 
     @overload
-    def memoize(self, function: Callable[P, T], /) -> Memoized[P, T]: ...
+    def memoize[**P, T](self, function: Callable[P, T], /) -> Memoized[P, T]: ...
     @overload
-    def memoize(self, /, **options: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]: ...
+    def memoize[**P, T](self, /, **options: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]: ...
     def memoize(self, function: Any = None, /, **options: Any) -> Any:
         """Cache the results of a regular function, and compute each one in a single process.
 

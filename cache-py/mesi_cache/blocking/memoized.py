@@ -8,7 +8,7 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
@@ -22,8 +22,6 @@ from mesi_cache.validation import ttl_to_ms
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run, submit
 from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _OPTIONS = frozenset({"ttl", "prefix", "key", "type", "rerun_after"})
 
 
@@ -46,7 +44,7 @@ class ResultSource(NamedTuple):
     names: NameRegistry
 
 
-class Memoized(Generic[P, T]):
+class Memoized[**P, T]:
     """A memoized function.
 
     The function runs in the calling thread, so it can use thread-local state such as a database

@@ -4,7 +4,7 @@ import asyncio
 import secrets
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import click
 import msgspec
@@ -19,8 +19,6 @@ from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, layouts, termin
 from mesi_cache.vendor.nodekit.cli.members import group as members
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.deployment import init_command
-
-T = TypeVar("T")
 
 TIMEOUT_S = 15.0  # Longer than a request takes with --classroom.
 
@@ -232,7 +230,7 @@ def watch(
         sys.exit(130)  # The conventional status after Ctrl-C: 128 + SIGINT.
 
 
-def _run_with_client(
+def _run_with_client[T](
     urls: tuple[str, ...], token: Token | None, action: Callable[[CacheClient], Awaitable[T]]
 ) -> T:
     """Run `action` with a connected client, and exit with a message if it fails."""

@@ -8,13 +8,11 @@ was forked after the node had started.
 import asyncio
 from collections.abc import Callable, Coroutine
 from threading import get_ident  # Bound once, so that a later patch by gevent has no effect.
-from typing import Any, TypeVar
+from typing import Any
 
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 
 CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
-
-T = TypeVar("T")
 
 
 class HostLoop:
@@ -36,7 +34,7 @@ class HostLoop:
         """Schedule `callback` on this loop, from any thread."""
         self._loop.call_soon_threadsafe(self._loop.call_later, delay_s, callback)
 
-    async def call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+    async def call[T](self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Run `function` on this loop. Raise TimeoutError if the loop is blocked."""
         future = asyncio.run_coroutine_threadsafe(function(*args), self._loop)
         async with ResponseTimeout(CALL_TIMEOUT_S):

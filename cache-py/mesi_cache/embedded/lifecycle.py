@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.step import Unavailable
@@ -59,8 +59,6 @@ _STARTED_IN_UWSGI_MASTER = (
     "an embedded cache node cannot run in the process from which uWSGI forks its workers: start "
     "uWSGI with --lazy-apps, or do not use the cache while the application loads"
 )
-
-T = TypeVar("T")
 
 
 class EmbeddedMember:
@@ -257,7 +255,7 @@ class EmbeddedMember:
             raise NotRunning("the event loop that this node was started on has ended")
         return False
 
-    async def call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+    async def call[T](self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Run `function` on the node's event loop, on behalf of a caller on another loop."""
         if self.host is None:
             raise NotRunning(self._not_running_reason)

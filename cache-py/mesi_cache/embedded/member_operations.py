@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from threading import get_ident
-from typing import Any, TypeVar
+from typing import Any
 
 from mesi_cache import clock
 from mesi_cache.api import compound
@@ -22,8 +22,6 @@ CLEAR_TIMEOUT_S = 4.0  # How long `clear` waits for a member that is starting or
 RECORD_HITS_AFTER_S = 0.05
 MAX_UNRECORDED_HITS = 50_000
 
-T = TypeVar("T")
-
 
 class MemberOperations(CacheOperations):
     """The operations of `member`, for callers on any event loop."""
@@ -36,7 +34,7 @@ class MemberOperations(CacheOperations):
         super().__init__(serializer, miss_on_outage=miss_on_outage)
         self._member = member
 
-    async def _with_node(self, action: Callable[[NodeDriver], Awaitable[T]]) -> T:
+    async def _with_node[T](self, action: Callable[[NodeDriver], Awaitable[T]]) -> T:
         """Run `action` on the node's event loop, once the node has an address."""
         node = self._member.node_if_ready()
         if node is None:
@@ -155,7 +153,7 @@ class ThreadOperations(MemberOperations):
                 lines.touch(key)
                 line.last_used = next_use()
 
-    def run(self, function: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
+    def run[T](self, function: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
         """Run a coroutine function on the node's loop, after the hits that preceded it."""
 
         async def run_after_hits() -> T:

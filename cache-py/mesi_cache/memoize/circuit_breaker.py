@@ -9,7 +9,7 @@ is healthy has a circuit of its own.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from mesi_cache.core.records import Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable
@@ -23,8 +23,6 @@ log = logging.getLogger(__name__)
 REQUEST_TIMEOUT_S = 0.5
 PROBE_INTERVAL_S = 0.5
 MAX_PROBE_CANDIDATES = 1_000
-
-T = TypeVar("T")
 
 
 class Cache(Protocol):
@@ -74,7 +72,7 @@ class CircuitBreaker:
             probe.cancel()
         await asyncio.gather(*probes, return_exceptions=True)
 
-    async def _call(self, key: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def _call[T](self, key: str, request: Callable[[], Awaitable[T]]) -> T:
         if self._open_keys and (
             key in self._open_keys or self._cache.home(key) in self._open_homes
         ):

@@ -44,7 +44,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import count
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -70,7 +70,6 @@ MAX_TIMED_CLAIMS = 1_000
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 MAX_RERUN_CHECKS_PER_S = 500  # How often all callers together look for the result of a rerun.
 
-T = TypeVar("T")
 _Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
 Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
@@ -267,7 +266,7 @@ class Computations:
         value = found.value if found and found.value != call.unusable else b""
         return parse_claim(value, generation), found
 
-    def _share_read(self, key: str, read: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+    def _share_read[T](self, key: str, read: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         """Let the callers of one iteration of the event loop share a read of `key`.
 
         A caller never joins a read that has already started, because it could miss an invalidation.

@@ -10,7 +10,7 @@ import inspect
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, Self, cast, overload
 
 from msgspec import UNSET
 
@@ -28,12 +28,6 @@ from mesi_cache.memoize.methods import MemoizedMethod
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import Duration, ttl_to_ms
 
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-S = TypeVar("S")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
 
 class Cache(WatchableCache, Protocol):
     """The part of a cache that `memoize` uses."""
@@ -47,10 +41,10 @@ class Cache(WatchableCache, Protocol):
         """Delete `key`, and return whether it existed."""
 
 
-class Memoized(Protocol[P, T_co]):
+class Memoized[**P, T](Protocol):
     """A memoized coroutine function."""
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T_co]:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         """Return the cached result, or compute and cache it."""
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
@@ -75,9 +69,9 @@ class Memoized(Protocol[P, T_co]):
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
-    def __get__(
-        self: Memoized[Concatenate[S, Q], T_co], instance: S, owner: type
-    ) -> Memoized[Q, T_co]: ...
+    def __get__[S, **Q](
+        self: Memoized[Concatenate[S, Q], T], instance: S, owner: type
+    ) -> Memoized[Q, T]: ...
     def __get__(self, instance: Any, owner: type) -> Any:
         """Bind a method to an instance."""
 
@@ -122,9 +116,9 @@ class Memoizer(ABC):
         """Return the cache that stores the results, and its serializer."""
 
     @overload
-    def memoize(self, function: Callable[P, Awaitable[T]], /) -> Memoized[P, T]: ...
+    def memoize[**P, T](self, function: Callable[P, Awaitable[T]], /) -> Memoized[P, T]: ...
     @overload
-    def memoize(
+    def memoize[**P, T](
         self,
         /,
         *,
@@ -212,7 +206,7 @@ class Memoizer(ABC):
         return decorate if function is None else decorate(function)
 
 
-def memoize(
+def memoize[**P, T](
     cache: Cache,
     *,
     ttl: Duration | None,

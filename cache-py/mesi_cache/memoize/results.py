@@ -16,7 +16,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -30,7 +30,6 @@ from mesi_cache.serializers import PickleSerializer, Serializer, serialize
 
 log = logging.getLogger(__name__)
 
-A = TypeVar("A")
 
 _HUGE_INTEGER = re.compile(rb"[:,\[]-?\d{%d}" % (MAX_DIGITS + 1))
 
@@ -51,7 +50,7 @@ def _decode_hook(cls: Any, content: Any) -> Any:
 _encode = msgspec.json.Encoder(enc_hook=_encode_hook).encode
 
 
-class StoredResult(msgspec.Struct, Generic[A], omit_defaults=True):
+class StoredResult[A](msgspec.Struct, omit_defaults=True):
     """A result in one of its forms. These field names are stored and must not change.
 
     `value` is plain JSON, `annotated` is decoded with the return annotation, `tagged` has type

@@ -14,7 +14,6 @@ the cluster-wide `lines` and `nodes` events only if its `kinds` parameter lists 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from heapq import nsmallest
-from typing import TypeVar
 
 from msgspec.structs import asdict
 
@@ -38,8 +37,6 @@ from mesi_cache.transport.wire import (
     Watch,
 )
 from mesi_cache.vendor.nodekit.http.events import EventHub
-
-T = TypeVar("T")
 
 REPORT_INTERVAL_S = 0.25
 STATS_INTERVAL_S = 1.0
@@ -296,7 +293,7 @@ class ClusterView:
         return self._machine.id_of(member)
 
 
-async def _in_chunks(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+async def _in_chunks[T](rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
     """Yield `rows` in chunks, and let the event loop serve clients in between."""
     for start in range(0, len(rows), ROWS_PER_ITERATION):
         if start:

@@ -21,7 +21,7 @@ local and takes constant time:
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Concatenate, ParamSpec
+from typing import TYPE_CHECKING, Concatenate
 
 from msgspec.structs import replace
 
@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     from mesi_cache.node.membership import MembershipChanges
 
 log = logging.getLogger(__name__)
-P = ParamSpec("P")
 
 MIN_TICK_DELAY_MS = 5
 TICK_INTERVAL_MS = 20  # The shortest interval between two ticks.
@@ -142,7 +141,7 @@ class StepExecutor(StorageListener):
             directory.accepts_deletes = memory.log.accepts_deletes
         return Step(now_ms(), memory.clock.now_ms())
 
-    def run(
+    def run[**P](
         self, handle_input: Callable[Concatenate[Step, P], None], *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Let `handle_input` pass an input to the core in a new step, and execute that step.

@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from mesi_cache.core.messages import PageRequest, RecordRequest
 from mesi_cache.core.replication.messages import CopyRequest
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
-
-T = TypeVar("T", bound=CopyRequest | PageRequest | RecordRequest)
 
 PAGE_TRANSIT_S = 2.0  # How long a page that has been sent may take to arrive.
 
@@ -26,7 +24,7 @@ class Exports:
         self._tasks = tasks
         self._in_flight: set[object] = set()
 
-    def start(
+    def start[T: CopyRequest | PageRequest | RecordRequest](
         self, member: str, request: T, respond: Callable[[str, T], Coroutine[Any, Any, None]]
     ) -> None:
         """Run `respond` in the background, unless the same request is in flight."""

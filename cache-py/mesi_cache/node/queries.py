@@ -5,7 +5,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -15,8 +15,6 @@ from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
-Q = TypeVar("Q", bound=Query)
-R = TypeVar("R", bound=QueryResponse)
 
 # Of one kind from one member. A sender that has timed out tries again while its query still runs.
 MAX_RUNNING_QUERIES = 256
@@ -40,7 +38,7 @@ class Queries:
         self._tasks = BackgroundTasks(self._on_failure)
         self.stop = self._tasks.stop
 
-    def serve(
+    def serve[Q: Query](
         self,
         query_type: type[Q],
         handler: Callable[[Q], Awaitable[QueryResponse]],
@@ -49,7 +47,7 @@ class Queries:
         """Respond to the queries of one type with `handler`, and drop those beyond the limit."""
         self._handlers[query_type] = handler, max_running
 
-    async def send(
+    async def send[R: QueryResponse](
         self, member: str, query: Query, response_type: type[R], timeout_s: float
     ) -> R | None:
         """Return a member's response, or None after the timeout. This sets the `request_id`."""

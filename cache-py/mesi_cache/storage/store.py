@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from zlib import crc32
 
 import msgspec
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from mesi_cache.storage.database.file_store import SqliteStore
     from mesi_cache.storage.origin.origin_store import OriginStore
 
-T = TypeVar("T")
 LastUses = Mapping[str, int]
 KeySelector = Callable[[Sequence[str]], Iterable[str]]  # Returns some keys of a page.
 
@@ -72,7 +71,7 @@ def value_info(record: Record, last_use_us: int | None) -> ValueInfo | None:
     return ValueInfo(len(record.value), record.expires_ms, last_use_us)
 
 
-def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[list[T], bool]:
+def take_page[T](rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[list[T], bool]:
     """Return the first page of `rows`, and whether more rows may follow."""
     page: list[T] = []
     size = 0

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from mesi_cache.storage.directory import disk_reserve
@@ -27,7 +27,6 @@ from testkit.sim.machines import LONG_SYNC_S, Machine
 from testkit.sim.streams import StreamLoop
 from testkit.sim.virtual_loop import current_process
 
-T = TypeVar("T")
 SEGMENTS = "log-*.bin"
 SWITCH_RANGE_S = (0.00002, 0.0005)
 
@@ -51,7 +50,7 @@ class WorkerLoop(StreamLoop):
         process = current_process()
         return self.hosts.get(process.name) if process is not None and process.alive else None
 
-    def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
+    def run_in_executor[T](  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
         if executor is None or executor is threads._pools.get(self):  # Jobs run in any order.

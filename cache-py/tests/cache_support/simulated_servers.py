@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from itertools import count, islice
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import aiohttp
@@ -36,7 +36,6 @@ from mesi_cache.vendor.nodekit.http import health
 from testkit.sim.machines import MAX_CONNECTIONS, simulated_system
 from testkit.sim.virtual_loop import run_virtually
 
-T = TypeVar("T")
 PORT = 8000
 ADMIN_TOKEN = "admin"
 WAIT_LIMIT_S = 60.0
@@ -283,7 +282,9 @@ class _LogMonitor(logging.Handler):
         cluster.loop.coverage.update(name for part, name in WARNING_EVENTS.items() if part in text)
 
 
-def simulate(root: Path, script: Callable[[Servers], Coroutine[Any, Any, T]], seed: int = 0) -> T:
+def simulate[T](
+    root: Path, script: Callable[[Servers], Coroutine[Any, Any, T]], seed: int = 0
+) -> T:
     """Run `script` in virtual time, with a cluster that has no members yet."""
 
     async def main(loop: WorkerLoop) -> T:

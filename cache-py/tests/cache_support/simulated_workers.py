@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -35,7 +35,6 @@ from mesi_cache.vendor.nodekit.peers import clock_comparison, cluster_clock
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
-T = TypeVar("T")
 WALL_CLOCK_START_S = 1_700_000_000
 
 
@@ -78,7 +77,7 @@ class Worker:
         self.process = process
         self.cache = cache
 
-    async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` in this process. The call never returns if the process is killed."""
         return await self.process.spawn(coroutine)
 
@@ -128,7 +127,7 @@ class Workers:
         """Return the virtual monotonic time, which starts at an arbitrary nonzero value."""
         return 1000 + (self._loop.time() if self._loop is not None else 0.0)
 
-    def run(self, main: Callable[[StreamLoop], Coroutine[Any, Any, T]], seed: int) -> T:
+    def run[T](self, main: Callable[[StreamLoop], Coroutine[Any, Any, T]], seed: int) -> T:
         """Run `main` on virtual time, and then close any resources that are still open."""
 
         async def run_main(loop: StreamLoop) -> T:

@@ -128,7 +128,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
         """
         return run_inline(self._get_session().protocol.leader(name))
 
-    def observe(self, name: str) -> Generator[Holder | None, None, None]:
+    def observe(self, name: str) -> Generator[Holder | None]:
         """Follow the leader of an election, also across failures of the cluster's nodes.
 
         A leader that came and went between two steps is skipped, but the latest state is always

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 import aiohttp
@@ -28,7 +28,6 @@ from lock_support.client_threads import THREADS, simulated_threads
 from testkit.sim.machines import Machine, current_machine, simulated_system
 from testkit.sim.streams import StreamLoop, run_streaming
 
-T = TypeVar("T")
 RAFT_PORT, HTTP_PORT = 7000, 8000
 ADMIN_TOKEN = "admin"
 WAIT_LIMIT_S = 60.0
@@ -220,7 +219,7 @@ def _environment(cluster: SimulatedCluster, rng: Random) -> Iterator[None]:
         THREADS.clear()
 
 
-def simulate(
+def simulate[T](
     root: Path,
     rng: Random,
     script: Callable[[SimulatedCluster], Coroutine[Any, Any, T]],

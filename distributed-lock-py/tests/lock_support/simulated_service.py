@@ -5,15 +5,13 @@ from collections.abc import Callable, Coroutine
 from itertools import cycle
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from lock_manager.api.response_schemas import NodeStatus
 from lock_manager.core.locks.commands import Command, ForceRelease
 from lock_manager.core.locks.machine import LockMachine
 from lock_support.simulated_cluster import HTTP_PORT, RAFT_PORT, SimulatedCluster, simulate
 from testkit.sim.machines import Machine
-
-T = TypeVar("T")
 
 
 class SimulatedService:
@@ -83,7 +81,7 @@ class SimulatedService:
         self.submit(ForceRelease(name, "test"))
 
 
-def simulate_service(
+def simulate_service[T](
     root: Path,
     rng: Random,
     script: Callable[[SimulatedService], Coroutine[Any, Any, T]],

@@ -681,9 +681,7 @@ def test_first_wait_of_a_client_with_one_url_survives_a_failover() -> None:
 # Blocks in asynchronous generators
 
 
-async def locked_rows(
-    client: LockClient, pause_s: float, ttl: float = 3
-) -> AsyncGenerator[int, None]:
+async def locked_rows(client: LockClient, pause_s: float, ttl: float = 3) -> AsyncGenerator[int]:
     async with client.lock("a", ttl=ttl):
         for row in range(100):
             yield row
@@ -759,7 +757,7 @@ def test_loss_cancels_a_loop_body_that_never_repeats(reads_header: bool) -> None
 
 def test_loss_spares_the_same_loop_over_another_generator() -> None:
     async def main(service: SimulatedService) -> None:
-        async def rows(name: str) -> AsyncGenerator[str, None]:
+        async def rows(name: str) -> AsyncGenerator[str]:
             async with client.lock(name, ttl=3):
                 yield name
 

@@ -21,7 +21,7 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ..messages import Request, ResponseParser, Safety
 from ..nodes import Node
@@ -35,11 +35,10 @@ MAX_IDLE_CONNECTIONS = 32  # For each node. Beyond that, only calls in progress 
 MAX_ADDRESSES = 4  # A host's addresses are tried at the same time, up to this number.
 _CONNECT_IN_PROGRESS = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
 
-T = TypeVar("T")
 _Pool = defaultdict[Node, deque["_Connection"]]
 
 
-def run_inline(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_inline[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that performs all its I/O through a `SocketTransport`."""
     try:
         coroutine.send(None)

@@ -6,7 +6,7 @@ Invalid input results in a 400 response that names the offending field.
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta
@@ -39,7 +39,6 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.json_body import field_error
 from message_queue.vendor.nodekit.http.request import Request
 
-T = TypeVar("T")
 may_be_deep = json_body.is_too_deep
 
 
@@ -379,7 +378,7 @@ class NoQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query of a route that accepts no parameters."""
 
 
-def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+def decode_json[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """Decode a request body, converting it to UTF-8 first if necessary.
 
     Raises:
@@ -401,7 +400,7 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     return value
 
 
-def read_query(target: str, struct: type[T]) -> T:
+def read_query[T](target: str, struct: type[T]) -> T:
     """Parse the query string of `target` into `struct`. Raise `ApiError` (400) if it is invalid."""
     return json_body.convert_query(request.parse_query(target), struct)
 

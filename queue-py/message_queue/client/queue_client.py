@@ -366,7 +366,7 @@ class QueueClient(AsyncOnly):
         visibility_ms: int | None = None,
         retry_delay: Duration = 0,
         overlap_acks: bool = False,
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Iterate over a queue's messages as they arrive, until the client is closed.
 
         Settle each message by using it as a context manager, or with `ack` or `nack`. Several

@@ -19,7 +19,7 @@ The key `customer.country` addresses the same field, and also a field with that 
 from collections.abc import Generator, Mapping
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -50,8 +50,7 @@ _BODY_OPERATOR: Final = "matches"
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_CHANGES: Final = dict(zip(b"[]{}", (1, -1, 1, -1), strict=True))
 _decoder: Final = msgspec.json.Decoder(float_hook=float)  # The hook turns 1e999 into infinity.
-_T = TypeVar("_T")
-Steps = Generator[int, None, _T]
+type Steps[T] = Generator[int, None, T]
 """A computation that yields the cost of each piece of work first, so its caller can pause it.
 
 The unit is the *step*, which is the cost of comparing two short strings.

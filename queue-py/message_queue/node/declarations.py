@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from time import time
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -47,8 +47,6 @@ MAX_NOT_READY_S = 30.0
 
 Without a limit, a declaration that the cluster cannot store would stall a rolling restart.
 """
-
-T = TypeVar("T")
 
 
 class QueueDeclaration(SettingsBody, frozen=True, forbid_unknown_fields=True):
@@ -228,7 +226,7 @@ class DeclaringService(NodeService):
         return await self.configure(queue, msgspec.json.encode(changes))
 
 
-def _parse_entry(kind: str, name: str, parse: Callable[[], T]) -> T:
+def _parse_entry[T](kind: str, name: str, parse: Callable[[], T]) -> T:
     """Check an entry's name and return `parse()`, or raise a `ValueError` that names the entry."""
     try:
         if not name:

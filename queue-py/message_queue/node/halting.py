@@ -15,7 +15,7 @@ one. `tests/queue_support/replication_invariants.py` has the costlier checks. Th
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Concatenate, ParamSpec
+from typing import Concatenate
 
 from message_queue.core.messages import Member
 from message_queue.core.replication import (
@@ -32,10 +32,8 @@ from message_queue.core.replication.membership import ChangeOutcome
 from message_queue.core.replication.replicator import NO_ANNOUNCEMENTS
 from message_queue.vendor.nodekit.invariants import InvariantViolation
 
-P = ParamSpec("P")
 
-
-def _guard(
+def _guard[**P](
     step: Callable[Concatenate[Replicator, P], Effects],
 ) -> Callable[Concatenate[HaltingReplicator, P], Effects]:
     def guarded(core: HaltingReplicator, /, *args: P.args, **kwargs: P.kwargs) -> Effects:

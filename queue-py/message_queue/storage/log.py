@@ -37,7 +37,6 @@ from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Generic, TypeVar
 from zlib import crc32
 
 import aiofiles
@@ -66,7 +65,6 @@ from message_queue.vendor.nodekit.system.tasks import halting
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SYNC_INTERVAL_S = 0.1
 SPACE_CHECK_INTERVAL_S = 0.5
@@ -106,7 +104,7 @@ class Fsync(StrEnum):
 ALWAYS, INTERVAL, NEVER = Fsync
 
 
-class WrittenRecord(Struct, Generic[T], frozen=True, gc=False):
+class WrittenRecord[T](Struct, frozen=True, gc=False):
     """A record that has reached the disk: the caller's token and the record's location.
 
     `locator` packs the segment, offset and length (see `segments.pack_locator`).
@@ -116,7 +114,7 @@ class WrittenRecord(Struct, Generic[T], frozen=True, gc=False):
     locator: int
 
 
-class SegmentLog(Generic[T]):
+class SegmentLog[T]:
     """The log writer. Create it on the event loop, and call `start` before `append`.
 
     Args:

@@ -11,7 +11,6 @@ iteration. Forwarded operations, which arrive one at a time, leave when the curr
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
-from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -38,8 +37,6 @@ before sending one.
 MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
 
-M = TypeVar("M")
-
 
 class Rejection(StrEnum):
     """The rejections that a node reacts to. Each phrase is part of the peer protocol."""
@@ -60,7 +57,7 @@ class Hello(msgspec.Struct, frozen=True):
     incarnation: int  # Increases with every start of the sender.
 
 
-class PeerTransport(Generic[M]):
+class PeerTransport[M]:
     """All peer links of one node. Methods and callbacks run on the node's event loop.
 
     Args:

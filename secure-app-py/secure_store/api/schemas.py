@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable
 from functools import cache
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -22,7 +22,6 @@ MAX_VALUE_BYTES = 1 << 20
 MAX_ROLES = 16
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
-T = TypeVar("T")
 MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 # Mapping every digit to 0 lets a substring search find overlong integers without parsing.
 _OVERLONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
@@ -314,7 +313,7 @@ class EventsQuery(msgspec.Struct, frozen=True):
     here: bool = False
 
 
-def read_json(
+def read_json[T](
     context: RequestContext,
     struct: type[T],
     *,
@@ -338,7 +337,7 @@ def read_json(
     return _decode(context.body or (b"{}" if allow_empty else b""), decoder, check_nested_keys)
 
 
-def read_large_json(context: RequestContext, struct: type[T]) -> Awaitable[T]:
+def read_large_json[T](context: RequestContext, struct: type[T]) -> Awaitable[T]:
     """Decode a body that contains values. A large one is decoded in another process."""
     return run_offloaded(decode_body, context.body, struct)
 
@@ -348,7 +347,7 @@ def decode_body(body: bytes, struct: Any) -> Any:
     return _decode(body, _cached_decoder(struct), False)
 
 
-def _decode(body: bytes, decoder: msgspec.json.Decoder[T], check_nested_keys: bool) -> T:
+def _decode[T](body: bytes, decoder: msgspec.json.Decoder[T], check_nested_keys: bool) -> T:
     try:
         value = json_body.decode(body, decoder)
     except ApiError as e:
@@ -376,7 +375,7 @@ def reject_duplicate_op_keys(body: bytes) -> None:
         reject_duplicate_keys(bytes(op), top_level_only=True)
 
 
-def validate(value: T, check: Callable[[T], object], field: str) -> T:
+def validate[T](value: T, check: Callable[[T], object], field: str) -> T:
     """Return `value` if it passes a check from `core.access.policy`, or raise a 400."""
     try:
         check(value)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -20,7 +20,6 @@ from secure_store.vendor.nodekit.config.errors import ConfigError
 if TYPE_CHECKING:
     from secure_store.storage.keyring import Keyring
 
-T = TypeVar("T")
 
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable
 SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the variable
@@ -111,7 +110,7 @@ node_options = option_group(
 )
 
 
-def retry_on_key_rotation(
+def retry_on_key_rotation[T](
     data_dir: Path, operation: Callable[[], T], has_failed: Callable[[T], bool]
 ) -> T:
     """Run `operation`, and retry if it failed while the node's keyring was changing.

@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from secure_store.cli import remote
 from secure_store.cli.common import TOKEN_VARIABLE
@@ -11,8 +10,6 @@ from secure_store.cli.remote import DEFAULT_CERT
 from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
 from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal
 from secure_store.vendor.nodekit.config.errors import ConfigError
-
-T = TypeVar("T")
 
 DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public, and accepted only on loopback
 
@@ -46,7 +43,7 @@ main = commands.create_program(
 client_options = remote.connection_options(url_option=commands.url_option(main))
 
 
-def run_or_exit(
+def run_or_exit[T](
     connection: remote.ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
 ) -> T:
     """Run `operation` with a client and return its result, or exit with an error message."""

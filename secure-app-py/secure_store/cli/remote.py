@@ -9,7 +9,6 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 import click
 import msgspec
@@ -23,8 +22,6 @@ from secure_store.client.trust import Trust, TrustError, trust_from_environment
 from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
-
-T = TypeVar("T")
 
 DEFAULT_URL = "https://127.0.0.1:8000"
 DEFAULT_TIMEOUT_S = 10.0
@@ -180,7 +177,7 @@ def resolve_trust(connection: ConnectionOptions) -> Trust:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
 
 
-def run_with_client(
+def run_with_client[T](
     connection: ConnectionOptions,
     operation: Callable[[SecureClient], Awaitable[T]],
     *,
@@ -205,7 +202,7 @@ def run_with_client(
     return asyncio.run(run())
 
 
-def run_admin_request(
+def run_admin_request[T](
     connection: ConnectionOptions,
     operation: Callable[[SecureClient], Awaitable[T]],
     *,

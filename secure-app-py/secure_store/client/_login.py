@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from secure_store.client._jwt_file import read_jwt
 from secure_store.client.errors import Refused, SecureError, Unauthenticated, Unavailable
@@ -28,7 +28,6 @@ from secure_store.vendor.nodekit.client.runtime import forking
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 LOGIN_INTERVAL_S = 1.0  # The pause after a login that was refused, or whose token never worked.
 MAX_LOGINS_PER_CALL = 10  # A call that is queued in a long burst can outlast several tokens.
@@ -166,7 +165,7 @@ class ClientToken(BearerToken):
         pinned = _pinned_token.get()
         return pinned[1] if pinned is not None and pinned[0] is self else super().get()
 
-    async def call(self, send: Callable[[], Awaitable[T]], key: str = "") -> T:
+    async def call[T](self, send: Callable[[], Awaitable[T]], key: str = "") -> T:
         """Run `send`, and repeat it after a new login if a node rejects the token.
 
         `key` is the request's idempotency key, if the application has chosen one.

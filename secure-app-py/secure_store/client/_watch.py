@@ -38,7 +38,7 @@ class Watch:
         self._is_started = bool(last_id)  # Whether `start` has nothing more to wait for.
         # Acquired by the caller that makes the first connection, and never released.
         self._first_connection = threading.Lock()
-        self._open_stream: AsyncGenerator[Event, None] | None = None  # Left open by `start`.
+        self._open_stream: AsyncGenerator[Event] | None = None  # Left open by `start`.
 
     async def start(self, *, keep_stream: bool = False) -> None:
         """Make sure that the watch reports every change from now on, or begins with `lost`.
@@ -74,7 +74,7 @@ class Watch:
             if self._open_stream is None:
                 await events.aclose()
 
-    async def changes(self, *, exact: bool) -> AsyncGenerator[Change, None]:
+    async def changes(self, *, exact: bool) -> AsyncGenerator[Change]:
         """Yield the changes, and reconnect whenever the stream ends."""
         if not self._first_connection.acquire(blocking=False):
             await self.start()
@@ -104,7 +104,7 @@ class Watch:
         if self._open_stream is not None:
             await self._open_stream.aclose()
 
-    async def _connect(self) -> AsyncGenerator[Event, None]:
+    async def _connect(self) -> AsyncGenerator[Event]:
         events, self._open_stream = self._open_stream, None
         return events or await self._session.open_watch(self._build_target(), self._last_id)
 

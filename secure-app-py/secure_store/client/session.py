@@ -388,7 +388,7 @@ class Session:
 
     async def open_watch(
         self, target: str, last_id: str, *, is_brief: bool = False
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """Open a stream from the primary, because a disconnected replica would miss changes.
 
         Nothing can change while the pair has no primary. As long as a node reports that state, this
@@ -398,7 +398,7 @@ class Session:
 
     async def _open_watch(
         self, target: str, last_id: str, *, is_brief: bool
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         headers = self._headers + _FROM_PRIMARY + encode_headers({"Last-Event-ID": last_id or None})
         request = Request("GET", target, Safety.READ, b"", headers, is_stream=True)
         one_round = Limits(self._limits.timeout_s, retry_s=0)

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from secure_store import explain
 from secure_store.core.keyspace import plan
@@ -76,7 +76,6 @@ from secure_store.vendor.nodekit.system.tasks import halting
 if TYPE_CHECKING:
     from secure_store.node.node import StoreNode
 
-T = TypeVar("T")
 
 TICK_INTERVAL_S = 0.05
 # An audit entry must be anchored within a second. Besides this interval and a tick, it waits 0.1 s
@@ -395,7 +394,7 @@ class Engine:
         is_large = self.writer.space.log_bytes > MAX_FIRST_COPY_LOG_BYTES
         return self.state.is_primary and is_large and self.writer.applied_seq > 0
 
-    def _read_unless_damaged(self, read: Callable[[], T]) -> T | None:
+    def _read_unless_damaged[T](self, read: Callable[[], T]) -> T | None:
         """Read from the log. A damaged record counts as trimmed, so the peer gets a snapshot."""
         try:
             return read()

@@ -2,7 +2,6 @@
 
 import logging
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -16,7 +15,6 @@ from secure_store.vendor.nodekit.system.files import is_private
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # These tokens are published in the README. They work only on a loopback address and only without
 # --tokens_file.
@@ -151,7 +149,7 @@ def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
     return policies
 
 
-def _read_json(path: Path, flag: str, expected_type: type[T]) -> T:
+def _read_json[T](path: Path, flag: str, expected_type: type[T]) -> T:
     try:
         return strict_json.decode(path.read_bytes(), expected_type)
     except OSError as e:

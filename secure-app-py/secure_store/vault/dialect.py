@@ -4,7 +4,7 @@ import re
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -21,7 +21,6 @@ from secure_store.api.schemas import MAX_TTL_MS, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_refusal
 
-T = TypeVar("T")
 Duration = str | int | float | None  # A number of seconds, or text such as "1h30m".
 NameList = list[str] | str | None  # A list, or comma-separated text.
 
@@ -49,7 +48,7 @@ def reject_unsupported_headers(request: RequestContext) -> None:
             raise ApiError(400, f"this store has no {feature}: remove the {name} header")
 
 
-def read_body(request: RequestContext, struct: type[T]) -> T:
+def read_body[T](request: RequestContext, struct: type[T]) -> T:
     """Check the headers and decode the body, which may be empty or null. Raise ApiError 400."""
     reject_unsupported_headers(request)
     optional_struct = cast("Any", struct) | None

@@ -2,7 +2,7 @@
 
 import base64
 from contextlib import suppress
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -12,7 +12,6 @@ from secure_store.vault.dialect import NameList, read_body
 from secure_store.vendor.nodekit.formats.json_codec import stringify_values
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-S = TypeVar("S", bound=msgspec.Struct)
 Description = Annotated[str, msgspec.Meta(max_length=1024)]
 
 MAX_SETTINGS_BYTES = 256 * 1024
@@ -22,7 +21,7 @@ MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 12
 MAX_TOKEN_METADATA_BYTES = 2048
 
 
-def read_settings(request: RequestContext, struct: type[S]) -> S:
+def read_settings[S: msgspec.Struct](request: RequestContext, struct: type[S]) -> S:
     """Decode settings that restrict access. A null counts as an omitted field.
 
     Raises:

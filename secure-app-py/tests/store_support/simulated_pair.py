@@ -15,7 +15,7 @@ from operator import itemgetter
 from pathlib import Path
 from random import Random
 from subprocess import CompletedProcess
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from unittest import mock
 
 import aiohttp
@@ -30,7 +30,6 @@ from store_support.cluster import run_command
 from store_support.simulated_host import Host, ManualClocks, simulated_hosts
 from testkit.sim.streams import StreamLoop, run_streaming
 
-T = TypeVar("T")
 PORT = 8000
 ADMIN_TOKEN = "ops"  # A static token's secret is its name.
 FROM_PRIMARY = {"X-Read-From": "primary"}
@@ -310,7 +309,7 @@ class SimulatedPair:
 
     # Waiting
 
-    async def until(
+    async def until[T](
         self, condition: Callable[[], Awaitable[T] | T], limit_s: float = WAIT_LIMIT_S
     ) -> T:
         """Poll until `condition` returns a true value, which must happen within `limit_s`."""
@@ -374,7 +373,7 @@ class SimulatedPair:
         await self._session.close()
 
 
-def simulate(
+def simulate[T](
     root: Path,
     rng: Random,
     script: Callable[[SimulatedPair], Coroutine[Any, Any, T]],

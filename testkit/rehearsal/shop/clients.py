@@ -4,13 +4,11 @@ import json
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from lock_manager.blocking import LockClient
 from message_queue.blocking import QueueClient
 from secure_store.blocking import SecureClient, Unauthenticated, Unavailable
-
-T = TypeVar("T")
 
 # A function as the token lets the operator replace the file without a restart.
 locks = LockClient(token=Path("lock.token").read_text)
@@ -35,7 +33,7 @@ def read_setting(key: str) -> Any:
             time.sleep(1)
 
 
-def with_login(call: Callable[[], T]) -> T:
+def with_login[T](call: Callable[[], T]) -> T:
     """Call the secure store, and log in again if the token has expired or was revoked."""
     try:
         return call()

@@ -11,14 +11,11 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 from mesi_cache.storage.database import row_checksums
 from mesi_cache.storage.database.fingerprints import Fingerprints
 from mesi_cache.storage.database.row_checksums import RecordRow, Row
 from mesi_cache.storage.integrity.damage import DamageError
-
-T = TypeVar("T")
 
 TOTAL_NAME = "checksum_total"  # The row of the table `about` that holds the sum.
 # A running node answers no request from the other tables.
@@ -101,7 +98,7 @@ class CurrentRows:
             for fingerprints in self._tables.values():
                 fingerprints.commit()
 
-    def run_read(self, read: Callable[[], T]) -> T:
+    def run_read[T](self, read: Callable[[], T]) -> T:
         """Run `read` on the reader thread, and repeat it if a transaction may have disturbed it."""
         try:
             return read()

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage
@@ -28,7 +27,6 @@ from mesi_cache.storage.store import (
 )
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class FileStore:
@@ -48,14 +46,14 @@ class FileStore:
         self.damage = ""
         self._is_replacing = False  # Whether `replace_file` is in progress.
 
-    async def _read(self, function: Callable[..., T], *args: object) -> T:
+    async def _read[T](self, function: Callable[..., T], *args: object) -> T:
         read = partial(self.file.rows.run_read, partial(function, *args))
         return await self._run(self._reader, read)
 
-    async def _write(self, function: Callable[..., T], *args: object) -> T:
+    async def _write[T](self, function: Callable[..., T], *args: object) -> T:
         return await self._run(self._writer, partial(function, *args))
 
-    async def _run(self, executor: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+    async def _run[T](self, executor: ThreadPoolExecutor, function: Callable[[], T]) -> T:
         if self._is_replacing:
             raise StoreDamagedError(self.damage)
         try:
@@ -86,7 +84,7 @@ class FileStore:
         reclaim = partial(self.file.reclaim_space, expects_growth=expects_growth)
         return await self._write(reclaim, directory)
 
-    async def replace_file(self, exchange: Callable[[], T]) -> T:
+    async def replace_file[T](self, exchange: Callable[[], T]) -> T:
         """Call `SqliteFile.replace`."""
         loop = asyncio.get_running_loop()
         self._is_replacing = True

@@ -20,7 +20,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, islice, takewhile
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -68,8 +67,6 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import (
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
 from mesi_cache.vendor.nodekit.system import files
-
-T = TypeVar("T")
 
 MAX_ORIGIN_VERSIONS = 100_000
 # The writer thread also syncs the log, so it must not wait long for another process's lock.
@@ -252,7 +249,7 @@ class SqliteFile:
         legacy.add_checksums(writer)
         writer.execute("COMMIT")
 
-    def replace(self, exchange: Callable[[], T]) -> T:
+    def replace[T](self, exchange: Callable[[], T]) -> T:
         """Close the file, let `exchange` remove it, and open it. No read may run."""
         commit_count = self.commit_count
         self.close()
@@ -437,7 +434,7 @@ class SqliteFile:
                 limit = min(max(1, spare_bytes // ROW_WAL_BYTES), SWEEP_BATCH_SIZE)
                 self._collect_garbage(batch.cluster_ms, limit, collect_all=collect_all)
 
-    def _write_in_parts(
+    def _write_in_parts[T](
         self,
         write: Callable[[Sequence[T]], None],
         rows: Sequence[T],

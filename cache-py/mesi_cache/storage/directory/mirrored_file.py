@@ -8,7 +8,7 @@ the higher generation is the current one. A file of an earlier release has gener
 import logging
 import os
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -23,19 +23,18 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
-T = TypeVar("T", bound=msgspec.Struct)
 
 _UNUSABLE = -1  # The generation of a copy that is missing or damaged.
 
 
-class _Copy(NamedTuple, Generic[T]):
+class _Copy[T: msgspec.Struct](NamedTuple):
     path: Path
     generation: int = _UNUSABLE
     value: T | None = None
     problem: str = ""  # Why the copy cannot be read. It is empty if the copy is valid or missing.
 
 
-class MirroredFile(Generic[T]):
+class MirroredFile[T: msgspec.Struct]:
     """The file `NAME.json` and its mirror `NAME.mirror.json`. All methods block on disk I/O."""
 
     def __init__(self, path: Path, value_type: type[T]) -> None:

@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -41,8 +40,6 @@ from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection
 from mesi_cache.vendor.nodekit.lifecycle.record import read_record
 from mesi_cache.vendor.nodekit.system.sqlite import require_sqlite, temporary_copy
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 @dataclass
@@ -204,7 +201,7 @@ def _read_small_files(contents: Contents) -> list[str]:
     """Read the mirrored files, and describe each one that has no valid copy."""
     problems: list[str] = []
 
-    def read(file: MirroredFile[T]) -> T | None:
+    def read[T: msgspec.Struct](file: MirroredFile[T]) -> T | None:
         try:
             return file.read()
         except DamageError as e:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import quote
 
 import aiohttp
@@ -39,8 +39,6 @@ PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the orig
 # them would reach a resource outside of the store.
 _DOT_SEGMENTS = frozenset({".", ".."})
 _CANNOT_LIST = "The store is an HTTP origin, which cannot list its keys: delete them by name"
-
-T = TypeVar("T")
 
 
 class WriteRejectedError(Exception):
@@ -187,7 +185,7 @@ class HttpOrigin:
         """Close the HTTP session."""
         await self._session.close()
 
-    async def _call_with_timeout(
+    async def _call_with_timeout[T](
         self,
         function: Callable[..., Awaitable[T]],
         *args: object,

@@ -6,7 +6,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -23,7 +22,6 @@ from mesi_cache.storage.store import KeySelector, LastUses, Store, StoreUnavaila
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 OUTDATED_DIRECTORY = "outdated"  # In the data directory. See `KeyTransfer.set_aside`.
 
@@ -144,7 +142,7 @@ class KeyTransfer:
         await self._retry(lambda: self._store.set_version_floor(version))
         self._read_cache.clear()
 
-    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation on the local file, and repeat it while that is busy or full."""
         while True:
             try:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -75,8 +75,6 @@ if TYPE_CHECKING:
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
 _release_decoder = msgspec.json.Decoder(ReleaseBody)
 _keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
-
-T = TypeVar("T")
 
 
 class CommandResponder:
@@ -377,11 +375,11 @@ class Handlers:
 _LINEARIZABLE = ConsistencyQuery()
 
 
-def _parse_body(request: Request, struct: type[T]) -> T:
+def _parse_body[T](request: Request, struct: type[T]) -> T:
     return json_body.decode(request.body, msgspec.json.Decoder(struct))
 
 
-def _parse_field(field: str, parse: Callable[[str], T], value: str | None) -> T:
+def _parse_field[T](field: str, parse: Callable[[str], T], value: str | None) -> T:
     """Parse a field of the body. Raise `ApiError` (400) if it is missing or invalid."""
     if value is None:
         raise ApiError(400, "Missing field", field=field)

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 
@@ -18,7 +17,6 @@ from lock_manager.core.locks.state import Lock, holder_views
 from lock_manager.core.locks.views import WaiterView, waiter_views
 
 MAX_CLIENTS_SHOWN = 5  # How many holders and how many waiters are listed for each lock.
-T = TypeVar("T")
 
 
 class HolderSummary(msgspec.Struct, omit_defaults=True):
@@ -123,7 +121,7 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
     yield b'],"matching":%d}' % match_count
 
 
-def _split_into_slices(items: list[T]) -> Iterator[list[T]]:
+def _split_into_slices[T](items: list[T]) -> Iterator[list[T]]:
     """Split a list into slices that are small enough to scan in one step."""
     return (items[start : start + NAMES_PER_STEP] for start in range(0, len(items), NAMES_PER_STEP))
 

@@ -3,7 +3,7 @@
 Commands represent an omitted optional field as 0 or as an empty string.
 """
 
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -36,7 +36,6 @@ Ttl = Annotated[int, Meta(ge=1, le=1 << 40)]
 Tokens = Annotated[dict[Name, Token], Meta(min_length=1, max_length=1000)]
 MinToken = Annotated[int, Meta(ge=1, le=1 << 62)]  # The limit leaves room for later tokens.
 Value = Annotated[str, Meta(min_length=1, max_length=MAX_VALUE_BYTES)]
-Q = TypeVar("Q", bound=msgspec.Struct)
 
 
 class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from ssl import SSLContext
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
@@ -19,13 +19,12 @@ from lock_manager.vendor.nodekit.client.settings import read_settings
 
 SERVICE = "lock_manager"
 
-L = TypeVar("L")
 Asks = Sequence[str | Mapping[str, Any]]
 SpecSource = LockSpec | Callable[..., LockSpec]
 """A request for locks, or a function that derives one from a decorated function's arguments."""
 
 
-class BaseClient(ABC, Generic[L]):
+class BaseClient[L](ABC):
     """The part of a lock client that performs no I/O. `L` is the type of its lock objects."""
 
     def __init__(
@@ -311,7 +310,7 @@ def spec_for_call(source: SpecSource, args: Sequence[Any], kwargs: Mapping[str, 
     return source if isinstance(source, LockSpec) else source(*args, **kwargs)
 
 
-def _copy_client(
+def _copy_client[L](
     client_class: type[BaseClient[L]], client_id: str | None, arguments: dict[str, Any]
 ) -> BaseClient[L]:
     return client_class(client_id=client_id and derive_client_id(client_id), **arguments)

@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncGenerator, Callable, Generator, Hashable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import FrameType, TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
@@ -31,7 +31,6 @@ from lock_manager.vendor.nodekit.client.runtime.background import Waiter
 from lock_manager.vendor.nodekit.client.runtime.blocking import Wrapped
 from lock_manager.vendor.nodekit.client.transport.socket_transport import run_inline
 
-F = TypeVar("F", bound=Callable[..., Any])
 # The objects through which a generator's body runs after the call has returned.
 _LAZY_RESULTS = (Generator, AsyncGenerator, AbstractContextManager, AbstractAsyncContextManager)
 
@@ -320,7 +319,7 @@ class Lock(LookupTarget):
         hold = self._holds.select_only()
         return [] if hold is None else [hold]
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Decorate a function, a generator or a coroutine function, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. A coroutine

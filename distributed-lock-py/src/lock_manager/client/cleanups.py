@@ -2,15 +2,12 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from lock_manager.client.protocol import Acquisition, LockProtocol
 from lock_manager.vendor.nodekit.system.tasks import start_restarting
 
-A = TypeVar("A", bound=Acquisition)
 
-
-class Cleanups(Generic[A]):
+class Cleanups[A: Acquisition]:
     """The cleanups in progress. Use this object only on the background loop.
 
     Args:

@@ -117,7 +117,7 @@ class LockClient(BaseClient[Lock], AsyncOnly):
         """
         return await self._reads.leader(name)
 
-    def observe(self, name: str) -> AsyncGenerator[Holder | None, None]:
+    def observe(self, name: str) -> AsyncGenerator[Holder | None]:
         """Follow the leader of an election, also across failures of the cluster's nodes.
 
         A leader that came and went between two steps is skipped, but the latest state is always

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable
 from contextlib import aclosing
 from types import FrameType, TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from lock_manager.client.base import SpecSource, require_spec, spec_for_call
 from lock_manager.client.cancellation import BlockCanceler
@@ -28,8 +28,6 @@ from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec, acquire_wait_ms
 from lock_manager.vendor.nodekit.client.arguments import Duration
 from lock_manager.vendor.nodekit.client.runtime.async_only import AsyncOnly
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _TaskHold(Hold[Claim, LockHandle]):
@@ -78,7 +76,7 @@ class _Release(Coroutine[Any, Any, None]):
         if self._lease is not None:
             await self._claim.session.release(self._claim, self._lease)
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from self.wait().__await__()
         if self._handle.lost:
             raise lease_lost(self._handle.names)
@@ -283,7 +281,7 @@ class Lock(LookupTarget, AsyncOnly):
 
     __aexit__ = PairedExit(_exit)
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Decorate a coroutine function or an asynchronous generator, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. If the lock is

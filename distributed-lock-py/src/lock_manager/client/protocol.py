@@ -384,7 +384,7 @@ class LockProtocol:
         """Return the holder of a lock, or the earliest one if there are several."""
         return _earliest(await self.holders(name))
 
-    async def observe(self, name: str) -> AsyncGenerator[Holder | None, None]:
+    async def observe(self, name: str) -> AsyncGenerator[Holder | None]:
         """Yield the result of `leader` now and after each change, until `end_observers`."""
         name, close_count = check_name(name), self._close_count
 

@@ -11,7 +11,6 @@ import logging
 import math
 from collections.abc import Callable
 from itertools import islice
-from typing import Generic, TypeVar
 
 from lock_manager.client.background import Alarm, CallerLoop, ClientThread
 from lock_manager.client.claims import CallerClaim
@@ -25,12 +24,11 @@ RENEWALS_PER_LEASE = 4
 # Each of thousands of waiters can have its own client ID. The earliest ones get their locks first.
 MAX_RENEWED_IDS = 500
 
-C = TypeVar("C", bound=CallerClaim)
 
 log = logging.getLogger(__name__)
 
 
-class Watchdog(Generic[C]):
+class Watchdog[C: CallerClaim]:
     """An object that renews undelivered grants, and finds the releases that no loop is sending.
 
     `watch` and `forget` may be called from any thread. A busy client wakes the background thread

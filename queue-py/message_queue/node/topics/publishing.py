@@ -17,7 +17,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from message_queue.api.responses import definite_failure, error_response
 from message_queue.core.delivery.topics import Matches, PartitionTopics
@@ -40,7 +40,6 @@ COSTLY_AFTER_S: Final = 1.0
 MAX_MATCH_WAIT_S: Final = 50.0
 """The wait after which a publish is rejected. It is below the router's `LONG_TIMEOUT_S`."""
 _TOO_COSTLY: Final = definite_failure("Filters are too costly", "Simplify the topic's filters")
-_T = TypeVar("_T")
 
 
 class MatchScheduler:
@@ -51,14 +50,14 @@ class MatchScheduler:
         """The cost of the matching since the last pause."""
         self._lock = asyncio.Lock()
 
-    def advance(self, match: Steps[_T]) -> _T | None:
+    def advance[T](self, match: Steps[T]) -> T | None:
         """Continue a match. Return its result, or None if the slice fills up first."""
         try:
             self._steps += next(match)  # A match without any cost needs no slice.
             while self._steps < SLICE_STEPS:
                 self._steps += next(match)
         except StopIteration as end:
-            return cast("_T", end.value)
+            return cast("T", end.value)
         return None
 
     async def next_slice(self) -> None:

@@ -15,7 +15,7 @@ from contextvars import Context
 from itertools import cycle
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import pytest
@@ -30,8 +30,6 @@ from queue_support.sim.full_node import Machine, SimCluster, simulated_environme
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
-T = TypeVar("T")
-
 
 class Program:
     """One run of a simulated program."""
@@ -42,7 +40,7 @@ class Program:
         self.threads: list[Process] = []
         self._paused_until_s: dict[Process, float] = {}
 
-    def run(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a coroutine in the program. Its task never completes if the program dies."""
         return self.main.spawn(work)
 
@@ -184,7 +182,7 @@ class World(SimCluster):
         return {message["body"]: message["attempt"] for message in await self.consume_all(queue)}
 
 
-def simulate(
+def simulate[T](
     seed: int, root: Path, scenario: Callable[[World], Awaitable[T]], *, initial_nodes: int = 1
 ) -> T:
     """Start a cluster and run `scenario` against it. Exceptions are annotated with the seed."""

@@ -5,7 +5,7 @@ import json
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (
@@ -24,7 +24,6 @@ from message_queue.node.node import QueueNode
 from queue_support.sim.full_node import Machine, SimCluster, simulated_environment
 from testkit.sim.virtual_loop import VirtualLoop, run_virtually
 
-T = TypeVar("T")
 WAIT_LIMIT_S = 30.0
 
 
@@ -61,7 +60,7 @@ class ScriptedCluster(SimCluster):
         partition = partition_of(name)
         return sorted(self.machines, key=lambda m: not (m.node and partition in m.node.leaders))
 
-    def spawn(
+    def spawn[T](
         self, work: Callable[[QueueNode], Awaitable[T]], via: Machine | None = None
     ) -> asyncio.Future[T]:
         """Run `work` in a node's process."""

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar, cast, get_args
+from typing import Any, cast, get_args
 
 import aiohttp
 import pytest
@@ -43,7 +43,6 @@ from testkit.sim.coverage import Coverage
 from testkit.sim.machines import Machine, current_machine, simulated_system
 from testkit.sim.streams import StreamLoop, run_streaming
 
-T = TypeVar("T")
 INITIAL_NODES = 3
 ADMIN_TOKEN = "admin"
 WAIT_LIMIT_S = 60.0
@@ -314,7 +313,7 @@ class _WriterThread(Executor):
         self._loop = loop
         self._rng = rng
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
 
         def run() -> None:
@@ -353,7 +352,7 @@ def _current_server() -> Server:
     return machine
 
 
-def _on_server(sync: Callable[[Server, T], None]) -> Callable[[T], None]:
+def _on_server[T](sync: Callable[[Server, T], None]) -> Callable[[T], None]:
     """Return a replacement for a sync. It does nothing for a command, which runs on no machine."""
     return lambda target: sync(_current_server(), target) if current_machine() else None
 
@@ -410,7 +409,7 @@ def _environment(cluster: ServerCluster) -> Iterator[None]:
         logger.removeHandler(handler)
 
 
-def simulate(
+def simulate[T](
     seed: int,
     root: Path,
     script: Callable[[ServerCluster], Coroutine[Any, Any, T]],

@@ -1,7 +1,6 @@
 """The token settings and the storage helpers that AppRoles and JWT roles share."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -13,8 +12,6 @@ from secure_store.api.schemas import validate
 from secure_store.api.service import Service
 from secure_store.core.access.policy import check_role_name
 from secure_store.vendor.nodekit.http.errors import ApiError
-
-T = TypeVar("T")
 
 DEFAULT_TTL_MS = 32 * 86_400_000  # Vault's default for both the TTL and the maximum TTL.
 
@@ -57,7 +54,7 @@ class TokenSettings(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def read_entry(service: Service, key: str, entry_type: type[T]) -> tuple[T, int] | None:
+def read_entry[T](service: Service, key: str, entry_type: type[T]) -> tuple[T, int] | None:
     """Return the decoded value of an internal key and its version, or None."""
     stored = service.reader.read(key, None)
     return None if stored is None else (msgspec.json.decode(stored[1], type=entry_type), stored[0])
@@ -68,7 +65,7 @@ def entry_names(service: Service, prefix: str) -> list[str]:
     return [key.removeprefix(prefix) for key, _ in service.view.scan(prefix, "")]
 
 
-async def retry_on_conflict(
+async def retry_on_conflict[T](
     context: RequestContext, attempt: Callable[[], Awaitable[T]], subject: str = "AppRole"
 ) -> T:
     """Run `attempt` on the primary, and repeat it if the data that it read has changed."""

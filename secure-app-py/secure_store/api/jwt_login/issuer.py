@@ -9,7 +9,7 @@ Plain HTTP is allowed only on loopback, and never uses the proxy.
 
 import asyncio
 import ssl
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import aiohttp
 import msgspec
@@ -20,8 +20,6 @@ from secure_store.api.jwt_login.entries import IssuerConfig, KeySet
 from secure_store.core.issuer_proxy import IssuerProxy
 from secure_store.vendor.nodekit.config.addresses import Address
 from secure_store.vendor.nodekit.peers.resolver import new_session
-
-T = TypeVar("T")
 
 FETCH_TIMEOUT_S = 5.0  # For discovery and the keys together.
 MAX_DOCUMENT_BYTES = 256 * 1024
@@ -120,7 +118,7 @@ def _origin(text: str) -> tuple[str, str | None, int | None]:
     return url.scheme, url.host, url.port
 
 
-async def _get(client: _Client, text: str, document_type: type[T]) -> T:
+async def _get[T](client: _Client, text: str, document_type: type[T]) -> T:
     url = URL(text)
     if url.user or url.password:
         raise IssuerError("the URL must not contain a user name or a password")

@@ -11,7 +11,6 @@ waiting in between, so a version check cannot match an entry that was deleted an
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -29,8 +28,6 @@ from secure_store.core.access.policy import contains_path, has_irregular_segment
 from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX
 from secure_store.core.keyspace.plan import CheckOp, DestroyOp, Op, RevokeOp, SetOp
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
-
-T = TypeVar("T")
 
 _ROLE_NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,127}")
 
@@ -108,7 +105,7 @@ def combined_ceilings(mount: Mount, role: JwtRole) -> Ceilings:
 # --- Writing. The caller checks the permission, and receives the response headers.
 
 
-async def retry(context: RequestContext, attempt: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](context: RequestContext, attempt: Callable[[], Awaitable[T]]) -> T:
     """Run `attempt` on the primary, and repeat it if an entry that it read has changed."""
     return await retry_on_conflict(context, attempt, "login method")
 

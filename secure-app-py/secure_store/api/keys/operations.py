@@ -15,7 +15,6 @@ import hashlib
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -67,8 +66,6 @@ from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.http.request import unquote_utf8
 from secure_store.vendor.nodekit.sessions import parse_key
 from secure_store.vendor.nodekit.system.offload import run_offloaded
-
-T = TypeVar("T")
 
 IDEMPOTENCY_TTL_MS = 24 * 3_600_000
 MAX_IDEMPOTENCY_KEY_CHARACTERS = 128
@@ -281,7 +278,9 @@ async def submit_write(
     return result, headers
 
 
-async def retry_conditional_write(attempt: Callable[[], Awaitable[T]], contention_error: str) -> T:
+async def retry_conditional_write[T](
+    attempt: Callable[[], Awaitable[T]], contention_error: str
+) -> T:
     """Run `attempt`, and repeat it if its write fails because the data that it read has changed.
 
     Raises:

@@ -5,7 +5,6 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
@@ -16,8 +15,6 @@ from secure_store.client import SecureClient, Written
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
-
-T = TypeVar("T")
 
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -46,7 +43,7 @@ def out_option(noun: str) -> Decorator:
     )
 
 
-def deliver(
+def deliver[T](
     connection: ConnectionOptions,
     out: str | None,
     *,

@@ -4,7 +4,7 @@ import math
 import re
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -24,15 +24,13 @@ from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.vendor.nodekit.cli import commands, terminal
 from secure_store.vendor.nodekit.config.errors import ConfigError
 
-T = TypeVar("T")
-
 _ASSIGNMENT = re.compile(r"[A-Za-z_][\w.-]*=.")
 # Matches a key up to its first empty or `.` segment.
 _IRREGULAR_START = re.compile(r"(?:[^/]+/)*?\.?(?:/|\Z)")
 _version_option = click.option("--version", type=click.IntRange(1), help="Number of the version.")
 
 
-def _run_on_key(
+def _run_on_key[T](
     connection: ConnectionOptions, key: str, operation: Callable[[SecureClient], Awaitable[T]]
 ) -> T:
     async def run(store: SecureClient) -> T:

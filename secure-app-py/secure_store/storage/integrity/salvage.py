@@ -10,7 +10,6 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -24,8 +23,6 @@ from secure_store.storage.database.state_tables import SnapshotRow
 from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.vendor.nodekit.system.files import write_private
 
-T = TypeVar("T")
-
 
 def salvage(source: Database, path: Path, *, known_state: DurableState | None = None) -> list[str]:
     """Write the readable data of `source` to a new database, and describe each known loss.
@@ -38,7 +35,7 @@ def salvage(source: Database, path: Path, *, known_state: DurableState | None = 
     """
     losses: list[str] = []
 
-    def read(load: Callable[[], T], loss: str) -> T | None:
+    def read[T](load: Callable[[], T], loss: str) -> T | None:
         try:
             return load()
         except DATABASE_ERRORS:

@@ -6,7 +6,7 @@ from typing import Any
 from lock_manager.client.claims import CallerClaim
 from lock_manager.client.errors import LockHeld, LockTimeout
 from lock_manager.client.ownership import contexts
-from lock_manager.client.ownership.holds import AnyHold, T
+from lock_manager.client.ownership.holds import AnyHold
 from lock_manager.client.ownership.nesting import ClientHolds
 from lock_manager.client.ownership.owners import Caller, Owner
 from lock_manager.client.ownership.selection import LockHolds
@@ -73,7 +73,7 @@ class Attempt:
         if outer is not None:
             claim.nest_in(outer)
 
-    def succeed(self, hold: T) -> list[T]:
+    def succeed[T: AnyHold](self, hold: T) -> list[T]:
         """Activate a granted hold, and return the lost holds that the lock must end in its place.
 
         Reentrant holds are not replaced, because each of them has its own `release`.

@@ -2,7 +2,7 @@
 
 from collections.abc import Hashable, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from lock_manager.client.claims import CallerClaim
 from lock_manager.client.ownership.owners import Caller, serial_numbers
@@ -12,11 +12,8 @@ if TYPE_CHECKING:
 
 MAX_VISITED_HOLDS = 16  # Above this, a search uses an index instead of visiting each hold.
 
-C = TypeVar("C", bound=CallerClaim)
-H = TypeVar("H")
 
-
-class Hold(Generic[C, H]):
+class Hold[C: CallerClaim, H]:
     """One successful acquisition through a lock object. Reentrant holds share a claim.
 
     Attributes:
@@ -86,10 +83,9 @@ class Hold(Generic[C, H]):
 
 
 AnyHold = Hold[Any, Any]
-T = TypeVar("T", bound=AnyHold)
 
 
-def select_owned(candidates: dict[T, bool], caller: Caller) -> list[T]:
+def select_owned[T: AnyHold](candidates: dict[T, bool], caller: Caller) -> list[T]:
     """Return the caller's holds, oldest first. See `nesting.Candidates` for the values."""
     holds = [
         hold

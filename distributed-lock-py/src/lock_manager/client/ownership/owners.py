@@ -12,13 +12,11 @@ import threading
 from collections.abc import Callable, Hashable
 from itertools import count
 from types import FrameType, FunctionType, MethodType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from lock_manager.client.errors import InvalidArgument
 from lock_manager.client.ownership import tasks
 from lock_manager.client.ownership.scopes import Scope, Stack, is_generator, read_stack
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _ThreadToken:
@@ -120,7 +118,7 @@ class _RecordingFunction:
 _PROXY_CODE = _RecordingFunction.__call__.__code__
 
 
-def records_lookup(method: F) -> F:
+def records_lookup[F: Callable[..., Any]](method: F) -> F:
     """Decorate a method, so that `self._lookup` describes where it was looked up."""
     return cast("F", _RecordingFunction(method))
 

@@ -17,17 +17,17 @@ that is in use.
 
 import asyncio
 from collections.abc import Iterable
-from typing import Generic, cast
+from typing import cast
 
 from lock_manager.client.errors import AmbiguousHold, not_held
 from lock_manager.client.ownership import contexts
 from lock_manager.client.ownership.former_holders import FormerHolders
-from lock_manager.client.ownership.holds import MAX_VISITED_HOLDS, T, select_owned
+from lock_manager.client.ownership.holds import MAX_VISITED_HOLDS, AnyHold, select_owned
 from lock_manager.client.ownership.owners import Caller, Owner
 from lock_manager.client.ownership.statements import Statement
 
 
-class LockHolds(Generic[T]):
+class LockHolds[T: AnyHold]:
     """The holds that were acquired through one lock object."""
 
     def __init__(self) -> None:
@@ -197,7 +197,7 @@ class LockHolds(Generic[T]):
         return select_any(holds, is_reading=is_reading)
 
 
-def select_any(holds: list[T], *, is_reading: bool) -> T | None:
+def select_any[T: AnyHold](holds: list[T], *, is_reading: bool) -> T | None:
     """Return one of several holds that a call could refer to, or raise `AmbiguousHold`.
 
     A release takes a lost permit first, so that it never frees one that another caller relies on.
@@ -219,14 +219,14 @@ def select_any(holds: list[T], *, is_reading: bool) -> T | None:
     return latest
 
 
-def _latest(holds: Iterable[T]) -> T | None:
+def _latest[T: AnyHold](holds: Iterable[T]) -> T | None:
     return max(holds, key=lambda hold: hold.number, default=None)
 
 
-def _requested_by(holds: Iterable[T], worker: object) -> list[T]:
+def _requested_by[T: AnyHold](holds: Iterable[T], worker: object) -> list[T]:
     return [hold for hold in holds if hold.owner.requester is worker]
 
 
-def _is_visible(hold: T) -> bool:
+def _is_visible[T: AnyHold](hold: T) -> bool:
     """Return whether a block continues around other functions of its thread or task."""
     return contexts.contains(hold) and hold.needs_context and not hold.owner.is_in_generator

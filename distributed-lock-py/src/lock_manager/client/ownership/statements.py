@@ -10,12 +10,13 @@ import threading
 import weakref
 from collections.abc import Callable
 from types import FrameType, TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from lock_manager.client.ownership.owners import calling_frame
 
-R = TypeVar("R")
-ExitMethod = Callable[[type[BaseException] | None, BaseException | None, TracebackType | None], R]
+type ExitMethod[R] = Callable[
+    [type[BaseException] | None, BaseException | None, TracebackType | None], R
+]
 
 
 class Statement:
@@ -62,7 +63,7 @@ class _Entering(threading.local):
 _entering = _Entering()
 
 
-class PairedExit(Generic[R]):
+class PairedExit[R]:
     """A descriptor for an exit method, which passes the block's `Statement` as `statement`."""
 
     def __init__(self, method: Callable[..., R]) -> None:

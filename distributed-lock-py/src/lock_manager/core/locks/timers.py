@@ -9,7 +9,7 @@ therefore takes the same ones.
 """
 
 from heapq import heapify, heappop, heappush
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 _MIN_STALE_ENTRIES = 1024  # Fewer stale entries than this are not worth removing.
 NO_LIMIT = 1 << 62
@@ -27,10 +27,7 @@ class Timed(Protocol):
         ...
 
 
-T = TypeVar("T", bound=Timed)
-
-
-class TimerHeap(Generic[T]):
+class TimerHeap[T: Timed]:
     """A priority queue of items, ordered by deadline."""
 
     __slots__ = ("_heap", "_push_count", "_stale_count")
