@@ -25,8 +25,8 @@ from services import ADMIN_TOKEN, SERVICE_CHOICES, USER_TOKEN, Service, select_s
 
 REQUEST_TIMEOUT_S = 30.0
 
-Body = dict[str, Any]
-Task = Callable[["User"], None]
+type Body = dict[str, Any]
+type Task = Callable[[User], None]
 
 
 class TaskAbortedError(Exception):

@@ -90,7 +90,7 @@ class PowerShell:
         return f"'{body}' | {CURL} -k {url} -H 'Authorization: Bearer {token}' -d '@-'"
 
 
-Shell = Bash | PowerShell
+type Shell = Bash | PowerShell
 
 
 def pop_calling_shell(argv: list[str]) -> Shell:

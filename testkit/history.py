@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import msgspec
 
-Status = Literal["ok", "fail", "unknown"]
+type Status = Literal["ok", "fail", "unknown"]
 
 
 class Operation(msgspec.Struct, kw_only=True):

@@ -25,7 +25,7 @@ from functools import partial
 from random import Random
 from typing import Any, ClassVar, Final
 
-RunCommand = Callable[[str], Awaitable[str]]
+type RunCommand = Callable[[str], Awaitable[str]]
 """Runs a subcommand of the service against the cluster, and returns its output."""
 
 SINGLE_WRITES: Final = 50_000

@@ -17,7 +17,7 @@ from mesi_cache.core.messages import (
 from mesi_cache.core.step import Found, Response, Transition, WriteResult
 from mesi_cache.log_labels import redact_long_key
 
-NameLookup = Callable[[str], str]  # Maps a member name to its node ID.
+type NameLookup = Callable[[str], str]  # Maps a member name to its node ID.
 
 # The stable state that clients see for each transient state.
 _STABLE_STATE = {"IS_D": "I", "IS_D_I": "I", "IM_D": "I", "SM_D": "S", "MI_A": "I", "EI_A": "I",

@@ -23,7 +23,7 @@ from mesi_cache.web_cache import WebCache
 
 __all__ = ["ClientCache", "EmbeddedCache"]
 
-Timeout = int | timedelta | None
+type Timeout = int | timedelta | None
 """A time to live. None selects the default timeout, and 0 means no expiry.
 
 A write with a negative timeout deletes the key, as in `SimpleCache`.

@@ -47,7 +47,7 @@ MAX_VERSION = 1 << 62
 OUTAGE_LOG_INTERVAL_S = 10.0
 
 ReadResponse = Found | Missing | Unavailable
-WriteResponse = WriteResult | Unavailable
+type WriteResponse = WriteResult | Unavailable
 
 
 class ClearProgress(NamedTuple):

@@ -2,7 +2,7 @@
 
 import re
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -20,7 +20,7 @@ MAX_IDEMPOTENCY_KEY_LENGTH = 256
 MAX_BATCH = 1000  # Keys in one HTTP request.
 HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
 # Slower than `json_codec.decode`, but accepts huge numbers.

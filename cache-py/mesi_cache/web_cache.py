@@ -32,9 +32,9 @@ from mesi_cache.vendor.nodekit.client.arguments import read_timeout
 
 log = logging.getLogger(__name__)
 
-Secrets = tuple[str | bytes | None, Iterable[str | bytes]]
+type Secrets = tuple[str | bytes | None, Iterable[str | bytes]]
 """The framework's secret key, and its earlier secret keys."""
-Create = Callable[[Any], bool]
+type Create = Callable[[Any], bool]
 """A function that writes a value if its key is absent, and returns whether it did."""
 
 MAX_CONFLICT_PAUSE_S = 0.02  # Before a compare-and-set is repeated.

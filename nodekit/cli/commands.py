@@ -155,7 +155,7 @@ def _normalize_name(name: str) -> str:
     return name.lower().replace("-", "_")
 
 
-FetchNodes = Callable[[Sequence[str], Token | None, Tls | None], Coroutine[Any, Any, Any]]
+type FetchNodes = Callable[[Sequence[str], Token | None, Tls | None], Coroutine[Any, Any, Any]]
 
 
 async def _fetch_nodes(urls: Sequence[str], token: Token | None, tls: Tls | None) -> Any:

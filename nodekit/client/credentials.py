@@ -34,7 +34,7 @@ HUNG_CALL_S = 5.0
 TOKEN_ROLLOUT_S = 2.0
 AUTH_STATUSES = (401, 403)
 
-Token = str | Callable[[], str | None]
+type Token = str | Callable[[], str | None]
 """A bearer token, or a function that returns the current one."""
 
 

@@ -11,7 +11,7 @@ from .first_contact import FirstContact
 from .node_list import NodeList
 from .nodes import Node
 
-TlsSource = ssl.SSLContext | Callable[[str], ssl.SSLContext]
+type TlsSource = ssl.SSLContext | Callable[[str], ssl.SSLContext]
 """The context for `https` URLs, or a function that returns the context for a URL."""
 
 

@@ -18,7 +18,7 @@ from .errors import JSON, PROBLEM, ApiError, Headers
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 ENCODED_PATH_HEADER: Final = "X-Encoded-Path"
 _PATH: Final = re.compile(r"/[A-Za-z0-9._~:/@!$&'()*+,;=%-]*")
-ResponseWriter = Callable[[int, Headers, str, bytes], None]
+type ResponseWriter = Callable[[int, Headers, str, bytes], None]
 
 
 class Request:

@@ -61,10 +61,12 @@ MAX_BODY_BYTES = 256 << 10  # Requests with larger bodies are passed to aiohttp.
 MAX_PIPELINED_BYTES = 64 << 10  # Buffered while an earlier request is in flight.
 _LIMIT_REACHED = "the connection limit (derived from the file descriptor limit) is reached"
 
-ProtocolFactory = Callable[[], asyncio.Protocol]
+type ProtocolFactory = Callable[[], asyncio.Protocol]
 # A function that starts accepting connections on a socket, optionally with TLS. It returns another
 # function that stops accepting them.
-Accept = Callable[[socket, ProtocolFactory, ssl.SSLContext | None], Awaitable[Callable[[], None]]]
+type Accept = Callable[
+    [socket, ProtocolFactory, ssl.SSLContext | None], Awaitable[Callable[[], None]]
+]
 
 
 class HttpServer:

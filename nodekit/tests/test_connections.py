@@ -47,7 +47,7 @@ class TextMessage(msgspec.Struct, frozen=True, tag=True, array_like=True):
     text: str
 
 
-PeerLink = Link[str, Hello, TextMessage]
+type PeerLink = Link[str, Hello, TextMessage]
 
 
 class Peer:

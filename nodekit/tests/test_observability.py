@@ -27,7 +27,9 @@ from nodekit.observability.health_log import HealthLog
 from nodekit.observability.metrics import Latency, format_histograms
 from testkit.sim.virtual_loop import VirtualLoop, run_virtually
 
-Phase = tuple[float, str | None, list[str]]  # A duration in seconds, the reason and the warnings.
+type Phase = tuple[
+    float, str | None, list[str]
+]  # A duration in seconds, the reason and the warnings.
 HEALTHY: Phase = (2.1, None, [])
 KEY = ed25519.Ed25519PrivateKey.generate()
 

@@ -26,7 +26,7 @@ from nodekit.system import process
 from nodekit.tests.support import FakeNode, serving
 from testkit.cluster import until
 
-Credentials = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
+type Credentials = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
 
 def make_certificate(name: str, issuer: Credentials | None = None) -> Credentials:

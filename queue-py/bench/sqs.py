@@ -197,7 +197,7 @@ class Sample(NamedTuple):
     cpu_us: float
 
 
-Operation = Callable[[Session], Awaitable[int]]
+type Operation = Callable[[Session], Awaitable[int]]
 
 
 async def _send_one(session: Session) -> int:

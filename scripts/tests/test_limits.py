@@ -37,7 +37,7 @@ _NUMBER = re.compile(
 )
 _LINK_TARGET = re.compile(r"\]\([^)]*\)")
 
-Limits = dict[str, dict[str, list[Any]]]
+type Limits = dict[str, dict[str, list[Any]]]
 
 
 class Package:

@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from typing import cast
 
-Response = tuple[int, bytes]
+type Response = tuple[int, bytes]
 """The status code and the body."""
 
 

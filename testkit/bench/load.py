@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from testkit.bench.servers import Testbed, read_cpu_s
 from testkit.cluster import Cluster
@@ -17,9 +17,9 @@ VALUE: Final = "x" * 256
 WARM_UP_S: Final = 1
 
 # Performs one operation, given the number of the caller.
-Call: TypeAlias = Callable[..., Any]
+type Call = Callable[..., Any]
 # Creates a client, and closes it on exit.
-Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Call]]
+type Connect = Callable[[], AbstractAsyncContextManager[Call]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ async def connected(cluster: Cluster, connect: Connect) -> AsyncIterator[Target]
 
 
 # Starts a system for one kind of operation, and stops it on exit.
-Driver: TypeAlias = Callable[[Testbed], AbstractAsyncContextManager[Target]]
+type Driver = Callable[[Testbed], AbstractAsyncContextManager[Target]]
 
 
 @dataclass(slots=True)

@@ -3,7 +3,7 @@
 import itertools
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import Final, TypeAlias
+from typing import Final
 
 from testkit.bench import report
 from testkit.bench.load import Driver, Sample, Target, compare
@@ -15,8 +15,8 @@ from testkit.bench.workloads import Workload
 PEAK_MEASUREMENT_S: Final = 5
 INTERVAL_S: Final = 10
 
-RowHandler: TypeAlias = Callable[[Sequence[str]], None]
-Sides: TypeAlias = dict[Workload, list[Driver]]  # The service, and the baseline if it can run.
+type RowHandler = Callable[[Sequence[str]], None]
+type Sides = dict[Workload, list[Driver]]  # The service, and the baseline if it can run.
 
 
 async def run_comparisons(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from testkit.cluster import Cluster, NodeView
 from testkit.fixtures.services import LAYOUTS
@@ -29,7 +29,7 @@ SYNC_CALLS: Final = "fsync,fdatasync"
 # too: set_robust_list under glibc, and sigaltstack under Go.
 THREAD_START_CALLS: Final = "set_robust_list,sigaltstack"
 
-ClientFactory: TypeAlias = Callable[[], Any]
+type ClientFactory = Callable[[], Any]
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-FailureKind = Literal["refused", "reset", "timeout", "protocol"]
+type FailureKind = Literal["refused", "reset", "timeout", "protocol"]
 MAX_HEADER_BYTES: Final = 65_536
 _CONTENT_LENGTH: Final = b"\r\ncontent-length:"
 
@@ -84,7 +84,7 @@ class NoReply:
     reason: str = ""
 
 
-Outcome = Reply | NoReply
+type Outcome = Reply | NoReply
 
 
 class _ExchangeError(Exception):

@@ -25,7 +25,7 @@ from typing import Any, Final, Literal
 from testkit.cluster.ports import Reservation
 from testkit.vendor.listeners import start_accepting
 
-Direction = Literal["forward", "backward", "both"]
+type Direction = Literal["forward", "backward", "both"]
 
 _CHUNK_BYTES: Final = 65_536
 _MAX_QUEUED_CHUNKS: Final = 64

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from typing import Any, Final
 
-Check = Callable[[], Awaitable[None]]
+type Check = Callable[[], Awaitable[None]]
 
 VALUES: Final = {f"kept{number}": f"value {number} " * 20 for number in range(30)}
 

@@ -10,7 +10,7 @@ from typing import Final
 SLOW_S: Final = 1.0  # An operation that takes longer counts as an outage for its whole duration.
 PAUSE_S: Final = 0.2  # Between two operations of one probe.
 
-Operation = Callable[[], Awaitable[object]]
+type Operation = Callable[[], Awaitable[object]]
 
 log = logging.getLogger(__name__)
 

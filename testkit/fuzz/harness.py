@@ -67,7 +67,7 @@ class Case:
         return [data[start:end] for start, end in pairwise(sorted({0, *cuts, len(data)}))]
 
 
-Splitter = Callable[[bytes], list[bytes]]
+type Splitter = Callable[[bytes], list[bytes]]
 
 
 def unsplit(data: bytes) -> list[bytes]:

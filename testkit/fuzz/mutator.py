@@ -19,7 +19,7 @@ _VALUES: tuple[object, ...] = (
     *(None, True, False, 0.5, 1e308, "", "\0", "é" * 200, b"", [], {}, [[]], {"": None}),
 )
 _SUFFIXES = ("\0", "é", "€", "\U0001f600", "\r\n", '"', "{}", "%s", "x" * 300)
-ByteMutator = Callable[[bytes], bytes]
+type ByteMutator = Callable[[bytes], bytes]
 
 
 def mutate(case: Case, codec: ModuleType, rng: Random, mutate_bytes: ByteMutator) -> Case:

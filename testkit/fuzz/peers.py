@@ -48,7 +48,7 @@ _PEER_NONCE = "n"
 _NONCE = re.compile(rf"{NONCE_HEADER}: (\w+)".encode())
 _OWN_HELLO = Hello(protocol=1, position=1, node_id="a", store_id="store-a")
 _PEER_HELLO = Hello(protocol=1, position=2, node_id="b", store_id="store-b")
-Links = PeerLinks[int, Hello, raft.Message]
+type Links = PeerLinks[int, Hello, raft.Message]
 
 
 def seeds() -> Iterator[Case]:

@@ -48,7 +48,7 @@ _HEADERS = {
     "Sec-WebSocket-Key": "A" * 22 + "==",
 }
 _UNAVAILABLE = definite_failure("No quorum")
-Message = tuple[int, bytes]
+type Message = tuple[int, bytes]
 
 
 def seeds() -> Iterator[Case]:

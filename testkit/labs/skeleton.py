@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from testkit.labs.catalog import LabFile
 
-_Edit = tuple[int, int, str]
+type _Edit = tuple[int, int, str]
 """The first and the last line to replace, counted from 1, and the line that replaces them."""
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-Nodes = tuple[int, ...]
+type Nodes = tuple[int, ...]
 """Indexes into `Adapter.machines`."""
 
 NOTICE_S: Final = 2.5
@@ -140,7 +140,7 @@ class NewCluster:
     """A new cluster with the same flags. The old directories become `Source.OTHER_CLUSTER`."""
 
 
-Step = (
+type Step = (
     Write
     | Wait
     | Start

@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 from testkit.sim.loading import load
 from testkit.visualize import Recording, Row, scenarios
 
-Step = list[Any]
+type Step = list[Any]
 
 # For each playground's name in the URL, its service and its file in that service's tests/scenarios.
 # The menu has the same order.

@@ -12,9 +12,9 @@ from typing import Any, Literal
 
 from testkit.sim.clock import Clock
 
-Deliver = Callable[[str, str, Any], None]
-Predicate = Callable[[str, str, Any], bool]
-TransitEvent = Literal["sent", "lost", "arrived"]
+type Deliver = Callable[[str, str, Any], None]
+type Predicate = Callable[[str, str, Any], bool]
+type TransitEvent = Literal["sent", "lost", "arrived"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from testkit.sim.time_scale import FAST, SyncQueue
 from testkit.sim.tls import shake_hands
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process, run_virtually
 
-Address = tuple[str, int]
+type Address = tuple[str, int]
 
 HIGH_WATER_BYTES = 64 << 10
 ANY_HOST = "0.0.0.0"  # noqa: S104 - no real socket is bound here

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-Event = tuple[int, str, tuple[Any, ...]]  # (time in microseconds, kind, details)
+type Event = tuple[int, str, tuple[Any, ...]]  # (time in microseconds, kind, details)
 
 
 def render(event: Event) -> str:

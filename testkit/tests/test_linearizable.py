@@ -14,7 +14,7 @@ from testkit.history import History, Operation
 
 pytestmark = pytest.mark.full
 
-Row = tuple[str, str, Any, int, int | None, Any]
+type Row = tuple[str, str, Any, int, int | None, Any]
 
 
 def make_history(*rows: Row, key: str = "x") -> list[Operation]:

@@ -7,7 +7,7 @@ import pytest
 from testkit.checkers import locks
 from testkit.history import Operation
 
-Row = tuple[str, str, str, Any, int, int | None, Any]
+type Row = tuple[str, str, str, Any, int, int | None, Any]
 
 
 def make_history(*rows: Row) -> list[Operation]:

@@ -11,7 +11,7 @@ from testkit.playground.session import Session
 from testkit.visualize.recording import Frame
 
 WATCH_MS = 700  # How long the student watches after each click while Play runs.
-Clicks = list[list[Frame]]  # For each click, the frames that it has added.
+type Clicks = list[list[Frame]]  # For each click, the frames that it has added.
 CHECKS: dict[tuple[str, int], Callable[[Clicks], None]] = {}
 
 

@@ -19,7 +19,7 @@ from testkit.visualize import Recording, scenarios, simulation
 
 pytestmark = pytest.mark.full
 
-Capture = pytest.CaptureFixture[str]
+type Capture = pytest.CaptureFixture[str]
 STORIES = story.load_stories()
 
 

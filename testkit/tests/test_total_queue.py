@@ -8,7 +8,7 @@ from testkit.checkers import sets, total_queue
 from testkit.checkers.verdict import Verdict
 from testkit.history import Operation
 
-Row = tuple[str, str, Any, int, int | None, Any]
+type Row = tuple[str, str, Any, int, int | None, Any]
 
 
 def make_history(*rows: Row) -> list[Operation]:

@@ -20,7 +20,7 @@ from testkit.visualize import sources
 from testkit.visualize.recording import Code, Execution, Recording
 from testkit.visualize.sources import Function, TableRow
 
-TraceFunction = Callable[[FrameType, Any, Any], Any]
+type TraceFunction = Callable[[FrameType, Any, Any], Any]
 
 # Files outside the cores whose functions are all observers.
 _OBSERVER_FILES: Final = ("view.py", "invariants.py", "explain.py")

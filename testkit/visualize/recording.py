@@ -28,10 +28,10 @@ class Box:
     solid: bool = True
 
 
-Cell = str | tuple[Box, ...]  # A table cell contains either plain text or a row of boxes.
-Row = Mapping[str, Cell]
+type Cell = str | tuple[Box, ...]  # A table cell contains either plain text or a row of boxes.
+type Row = Mapping[str, Cell]
 """The state of one node, by column. The first column also labels the node's lane in the diagram."""
-Figure = Mapping[str, object]
+type Figure = Mapping[str, object]
 """The data of a drawing. Its "kind" selects the script that draws it, such as ring.js."""
 
 

@@ -16,7 +16,7 @@ from testkit.sim.loading import ROOT, SERVICES, load
 from testkit.visualize import options
 from testkit.visualize.recording import Recording
 
-Scenario = dict[str, Any]
+type Scenario = dict[str, Any]
 MAX_STORY_FRAMES: Final = 20_000  # A story from the playground can be long.
 
 

@@ -11,8 +11,8 @@ from mesi_cache.vendor.nodekit.lifecycle.facts import DirectoryStatus
 # "in_sync": Every key has a running home and backup. "incomplete": A member that holds the only
 # copy of some keys is down or damaged. "unknown": This node holds no lease, so its view may be
 # outdated.
-ClusterState = Literal["off", "copying", "in_sync", "incomplete", "unknown"]
-MemberState = Literal["in_sync", "catching_up", "down"]
+type ClusterState = Literal["off", "copying", "in_sync", "incomplete", "unknown"]
+type MemberState = Literal["in_sync", "catching_up", "down"]
 
 
 class CachedLine(msgspec.Struct):
@@ -238,4 +238,4 @@ class MembershipResponse(msgspec.Struct):
 
 # The HTTP status and body for a join or leave request. The body is a dictionary if it is an error,
 # or if it was received from the coordinator.
-MembershipResult = tuple[int, MembershipResponse | dict[str, object]]
+type MembershipResult = tuple[int, MembershipResponse | dict[str, object]]

@@ -137,7 +137,7 @@ class CancelResponse(msgspec.Struct, frozen=True):
     results: list[CancelResult]
 
 
-ResponseBody = ReadResponse | WriteResponse | DeleteResponse
+type ResponseBody = ReadResponse | WriteResponse | DeleteResponse
 
 
 def read_body(key: str, found: Found) -> ReadResponse:

@@ -57,7 +57,7 @@ _cancel_decoder = msgspec.json.Decoder(schemas.CancelWrites)
 _join_decoder = msgspec.json.Decoder(schemas.Join)
 _leave_decoder = msgspec.json.Decoder(schemas.Leave)
 
-MaybeCoroutine = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
+type MaybeCoroutine = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
 
 
 class Handlers:

@@ -27,14 +27,14 @@ IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
 }  # fmt: skip
 WRITE_ID_PATTERN = "([0-9A-Za-z]{16,32})-([0-9]{1,18})"
 MAX_TTL_MS = 10 * 365 * 86_400_000
-Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
-Ttl = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
-Address = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
-TtlOrZero = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
-WriteIdText = Annotated[str, Meta(pattern=f"^{WRITE_ID_PATTERN}$")]
-Version = Annotated[int, Meta(ge=0, le=1 << 62)]
+type Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
+type Ttl = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
+type Address = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
+type TtlOrZero = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
+type WriteIdText = Annotated[str, Meta(pattern=f"^{WRITE_ID_PATTERN}$")]
+type Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
-KeyOperation = tuple[str, records.Operation]
+type KeyOperation = tuple[str, records.Operation]
 _WRITE_ID = re.compile(WRITE_ID_PATTERN)
 _ONLY_WRITE_ID = re.compile(rf"/[a-z]+\?write_id={WRITE_ID_PATTERN}")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")

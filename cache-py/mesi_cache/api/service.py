@@ -1,7 +1,7 @@
 """The types through which the HTTP handlers use the node."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from mesi_cache.core.step import Response
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from mesi_cache.node.node import NodeDriver
 
 # The API is a layer below the node, so it may name the node's class only in annotations.
-Service: TypeAlias = "NodeDriver"
+type Service = NodeDriver
 
 
 class KeyPage(NamedTuple):

@@ -15,10 +15,10 @@ from mesi_cache.core.records import Outcome
 PAGE_BYTES = 1 << 20  # A page ends at this size, because links drop oversized messages.
 
 # Rows of (member, floor, operation ID, outcome).
-AppliedRows = tuple[tuple[str, int, int, Outcome | None], ...]
+type AppliedRows = tuple[tuple[str, int, int, Outcome | None], ...]
 # Rows of (idempotency key, fingerprint, expiry time, outcome).
-IdempotencyRows = tuple[tuple[str, str, int, Outcome], ...]
-OutcomeRows = tuple[AppliedRows, IdempotencyRows]
+type IdempotencyRows = tuple[tuple[str, str, int, Outcome], ...]
+type OutcomeRows = tuple[AppliedRows, IdempotencyRows]
 
 
 class OutcomeCursor(msgspec.Struct, frozen=True, array_like=True):

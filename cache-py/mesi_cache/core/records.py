@@ -104,7 +104,7 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=True):
     write_id: WriteId
 
 
-Operation = Write | Cas | Delete | Incr | IncrExisting | Claim | Cancel
+type Operation = Write | Cas | Delete | Incr | IncrExisting | Claim | Cancel
 
 
 class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
@@ -129,7 +129,7 @@ class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 # "taken" is the result of a Claim on an existing key. "reused" and "full" are rejections.
-Status = Literal["done", "mismatch", "absent", "not_integer", "taken", "reused", "full"]
+type Status = Literal["done", "mismatch", "absent", "not_integer", "taken", "reused", "full"]
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):

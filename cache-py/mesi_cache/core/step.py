@@ -57,7 +57,7 @@ class Unavailable(msgspec.Struct, frozen=True):
     reason: str
 
 
-Response = Found | Missing | WriteResult | Unavailable
+type Response = Found | Missing | WriteResult | Unavailable
 
 
 class Transition(msgspec.Struct, frozen=True):

@@ -45,7 +45,7 @@ HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
 # Everything that a hit needs, in one tuple for speed: the lines, their `touch` method, the
 # counters, the configuration conflicts that stop the node from serving, the ID of the node's
 # thread, and the JSON decoder.
-_HitPath = tuple[
+type _HitPath = tuple[
     Slots | dict[str, Line],
     Callable[[str], None],
     Counters,

@@ -70,8 +70,8 @@ MAX_TIMED_CLAIMS = 1_000
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 MAX_RERUN_CHECKS_PER_S = 500  # How often all callers together look for the result of a rerun.
 
-_Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
-Compute = Callable[[], Awaitable[bytes]]
+type _Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
+type Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
 
 

@@ -30,7 +30,7 @@ REPLY_TIMEOUT_S = 1.5
 POLL_INTERVAL_S = 0.002
 
 # The number of deleted values and the keys that remain, or None if the outcome is unknown.
-_Result = tuple[int, list[str]] | None
+type _Result = tuple[int, list[str]] | None
 
 
 class BulkDeleter:

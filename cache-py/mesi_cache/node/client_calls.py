@@ -36,7 +36,7 @@ CLAIM_TTL_MS = 3_600_000  # Idempotency keys are retained for one hour.
 HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
 
 # A key, its operation (None for a read), and the operation's idempotency key and write ID.
-_Call = tuple[str, Operation | None, IdempotencyKey | None, WriteId | None]
+type _Call = tuple[str, Operation | None, IdempotencyKey | None, WriteId | None]
 
 
 class ClientCalls:

@@ -47,7 +47,7 @@ REPORT_INTERVAL_S = 10.0
 # this has that effect alone. A delete could remove a value that a client has just written.
 _REMOVE_IF_EXPIRED = Cas(-1, b"null")
 
-ApplyToAll = Callable[[Sequence[str], Operation], Awaitable[Sequence[Response]]]
+type ApplyToAll = Callable[[Sequence[str], Operation], Awaitable[Sequence[Response]]]
 
 
 class Evictor:

@@ -21,7 +21,7 @@ MAX_RUNNING_QUERIES = 256
 LINK_TIMEOUT_S = 4.0  # How long a response waits for a connection.
 POLL_INTERVAL_S = 0.05
 
-_Handler = Callable[[Any], Awaitable[Any]]
+type _Handler = Callable[[Any], Awaitable[Any]]
 
 
 class Queries:

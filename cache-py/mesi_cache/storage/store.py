@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from mesi_cache.storage.database.file_store import SqliteStore
     from mesi_cache.storage.origin.origin_store import OriginStore
 
-LastUses = Mapping[str, int]
-KeySelector = Callable[[Sequence[str]], Iterable[str]]  # Returns some keys of a page.
+type LastUses = Mapping[str, int]
+type KeySelector = Callable[[Sequence[str]], Iterable[str]]  # Returns some keys of a page.
 
 
 class ValueInfo(NamedTuple):
@@ -42,7 +42,7 @@ class ValueInfo(NamedTuple):
     last_use_us: int | None  # None if release 0.3.0 or earlier stored the value.
 
 
-SizeChange = tuple[str, ValueInfo | None]  # None if the key has no value.
+type SizeChange = tuple[str, ValueInfo | None]  # None if the key has no value.
 
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000
@@ -155,7 +155,7 @@ class RestoredState:
     idempotency_rows: list[IdempotencyRow] = field(default_factory=list)
 
 
-TimeSource = Callable[[], int]  # Returns the time that expiry times are compared with.
+type TimeSource = Callable[[], int]  # Returns the time that expiry times are compared with.
 
 
 def unix_ms() -> int:
@@ -163,7 +163,7 @@ def unix_ms() -> int:
     return int(time.time() * 1000)
 
 
-LoadResult = Record | None | StoreUnavailableError  # None if the key never existed.
+type LoadResult = Record | StoreUnavailableError | None  # None if the key never existed.
 
 
 class StorageListener:
@@ -197,7 +197,7 @@ class StorageListener:
         """Stop the node after a failed write or sync. Acknowledged writes may not be durable."""
 
 
-Store: TypeAlias = "MemoryStore | SqliteStore | OriginStore"
+type Store = MemoryStore | SqliteStore | OriginStore
 """A backing store. All three have the methods of `MemoryStore`, which run on the event loop.
 
 Calls to `save` never overlap. If one raises `StoreUnavailableError`, the caller must retry its

@@ -32,7 +32,7 @@ LINK_PATH = "/peer/link"
 PROTOCOL_VERSIONS = (6, 6)  # The oldest and the newest supported version of the peer protocol.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord)  # They have their own metric.
 
-PeerLink = Link[str, "PeerHello", WireMessage]
+type PeerLink = Link[str, PeerHello, WireMessage]
 
 
 class Rejection(StrEnum):

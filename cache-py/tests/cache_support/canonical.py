@@ -26,7 +26,7 @@ _KIND_SHIFT, _NODE_SHIFT = 72, 68
 _SEQUENCE, _REQUEST, _OPERATION, _TOKEN = 1, 2, 3, 4
 _RANK_GROUP_SHIFT = EPOCH_SHIFT  # Identifiers from different epochs are ranked separately.
 
-FlatState = list[Any]
+type FlatState = list[Any]
 
 
 class Flattener:

@@ -19,7 +19,7 @@ from mesi_cache.core.near.lender import LoanState
 from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import epoch_of
 
-View = tuple[Machine, float]  # A running machine and its local time in milliseconds.
+type View = tuple[Machine, float]  # A running machine and its local time in milliseconds.
 
 
 def check_machine(machine: Machine) -> None:

@@ -24,7 +24,7 @@ from mesi_cache.core.records import Operation, Record, Write
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Response, Step, Unavailable
 
-LitmusTest = dict[str, Any]
+type LitmusTest = dict[str, Any]
 MAX_RUN_MS = 60_000.0
 # The seed selects one profile: (cache capacity, lease in ms, maximum delay of a slow message in ms,
 # probability of a slow message, probability of a loss).

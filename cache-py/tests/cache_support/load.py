@@ -191,7 +191,7 @@ async def running_load(
 
 # --- Faults, each of which lasts while its context is open ---
 
-Fault = AbstractAsyncContextManager[None]
+type Fault = AbstractAsyncContextManager[None]
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from cache_support.model_checker import Case, FaultBudget, Idempotent, Script, S
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Cas, Delete, Incr, Write
 
-Operations = list[ScriptOperation]
+type Operations = list[ScriptOperation]
 # Clock jumps in milliseconds. They trigger all resends, expire a lease at the cache only, and
 # expire it at the granting node too, respectively.
 PAST_RESEND, PAST_CACHE_LEASE, PAST_LEASE = 720, 975, 1100

@@ -39,10 +39,10 @@ LEASE_MS = 1_000
 RESEND_MS = 700
 MAX_SETTLE_ROUNDS = 40  # Clock jumps within which every call must complete.
 
-Envelope = tuple[str, str, int, Message]  # Source, target, the source's epoch, message.
+type Envelope = tuple[str, str, int, Message]  # Source, target, the source's epoch, message.
 # (kind, subject). The subject is a node name or an index into `World.in_flight`. For a "time"
 # move, it is the paused node, or "" if no node is paused.
-Move = tuple[str, Any]
+type Move = tuple[str, Any]
 
 
 @dataclass(frozen=True)
@@ -53,8 +53,8 @@ class Idempotent:
     operation: Operation
 
 
-ScriptOperation = Operation | Idempotent | None  # None is a read.
-Script = Sequence[tuple[str, ScriptOperation]]
+type ScriptOperation = Operation | Idempotent | None  # None is a read.
+type Script = Sequence[tuple[str, ScriptOperation]]
 
 
 @dataclass(frozen=True)
@@ -458,7 +458,9 @@ class SearchResult:
         )
 
 
-MoveTrace = tuple[Any, ...] | None  # A linked list: (description of the last move, earlier moves).
+type MoveTrace = (
+    tuple[Any, ...] | None
+)  # A linked list: (description of the last move, earlier moves).
 
 
 def explore(case: Case, *, max_worlds: int) -> SearchResult:

@@ -24,7 +24,7 @@ from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Response, Step
 
-Job = tuple[Callable[..., None], tuple[Any, ...]]
+type Job = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class ReplicatedNode(StepExecutor):

@@ -72,7 +72,7 @@ from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 
 HERE = Path(__file__).resolve().parent
-Scenario = dict[str, Any]
+type Scenario = dict[str, Any]
 TICK_MS = 50
 MAX_TIMEOUT_MS = 5_000  # Longer than every timer of the protocol.
 

@@ -23,7 +23,7 @@ from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.sim
 
-Trigger = Callable[[Servers, Host, Host], Awaitable[object]]
+type Trigger = Callable[[Servers, Host, Host], Awaitable[object]]
 
 
 def assert_home_halts(root: Path, rule: str, trigger: Trigger, *flags: str, size: int = 2) -> None:

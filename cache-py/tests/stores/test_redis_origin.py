@@ -33,7 +33,7 @@ def threads() -> Iterator[tuple[ThreadPoolExecutor, ThreadPoolExecutor]]:
         yield reader, writer
 
 
-Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
+type Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 
 
 def _open_store(

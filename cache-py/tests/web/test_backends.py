@@ -20,7 +20,7 @@ from mesi_cache.errors import NotAnInteger
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 
-CreateBackend = Callable[..., Any]
+type CreateBackend = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")

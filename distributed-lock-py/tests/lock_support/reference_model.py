@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 RETAIN_MS = 600_000  # How long replies and lost holds are remembered (guarantee 5).
 GRACE_MS = 10_000  # How long a disconnected client has to retry (guarantee 9).
 
-Reply = tuple[Any, ...]
+type Reply = tuple[Any, ...]
 """A reply, whose first element is its kind, such as `"acquired"` or `"queued"`."""
 
 

@@ -6,7 +6,7 @@ from typing import Final
 from lock_manager.core.raft import Message
 from lock_support.scripted_cluster import ScriptedCluster
 
-Randrange = Callable[[int], int]
+type Randrange = Callable[[int], int]
 
 
 def _pick_middle(limit: int) -> int:

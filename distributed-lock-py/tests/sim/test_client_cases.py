@@ -31,7 +31,7 @@ from testkit.sim.virtual_loop import current_process
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
-TestBody = Callable[[SimulatedService], Coroutine[Any, Any, None]]
+type TestBody = Callable[[SimulatedService], Coroutine[Any, Any, None]]
 
 
 def simulate(main: TestBody, **options: Any) -> None:

@@ -88,7 +88,7 @@ class PendingAck(msgspec.Struct, eq=False):
             self.done(SINGLE_ACK_RESPONSES[status])
 
 
-_PartitionGroup = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
+type _PartitionGroup = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
 """The acks for one partition, as three parallel lists.
 
 The lists hold the log sequence numbers (LSNs), the receipts, and the *slots*. A slot is the request

@@ -31,11 +31,11 @@ MAX_ITEMS: Final = 1000
 MAX_CREDIT: Final = MAX_BATCH
 """Maximum credit of a subscription: the number of further messages that the server may send."""
 
-Cid = Annotated[str, Meta(max_length=64)] | Annotated[int, Meta(ge=0, le=2**53)]
+type Cid = Annotated[str, Meta(max_length=64)] | Annotated[int, Meta(ge=0, le=2**53)]
 """A correlation ID, which matches a response to its request."""
-Credit = Annotated[int, Meta(ge=0, le=MAX_CREDIT)]
-ConsumerId = Annotated[int, Meta(ge=1, le=2**53)]
-DeliveryReceipt = Annotated[str, Meta(max_length=6400)]
+type Credit = Annotated[int, Meta(ge=0, le=MAX_CREDIT)]
+type ConsumerId = Annotated[int, Meta(ge=1, le=2**53)]
+type DeliveryReceipt = Annotated[str, Meta(max_length=6400)]
 
 
 STREAM_PROTOCOL: Final = """\
@@ -199,7 +199,7 @@ class UnsubscribeItem(
     cid: Cid | None = None
 
 
-Item = (
+type Item = (
     ProduceItem
     | PublishItem
     | AckItem

@@ -10,8 +10,8 @@ from msgspec import Meta, Struct
 
 from message_queue.api.schemas import Headers
 
-Instant = Annotated[str, Meta(pattern=r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$")]
-Size = Annotated[int, Meta(ge=0)]
+type Instant = Annotated[str, Meta(pattern=r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$")]
+type Size = Annotated[int, Meta(ge=0)]
 
 
 class Created(Struct, forbid_unknown_fields=True):

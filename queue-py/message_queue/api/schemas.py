@@ -42,22 +42,22 @@ from message_queue.vendor.nodekit.http.request import Request
 may_be_deep = json_body.is_too_deep
 
 
-Visibility = Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
-Delay = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
-Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
-Priority = Annotated[int, Meta(ge=0, le=9)]
-BatchLimit = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
-ReceiptText = Annotated[str, Meta(max_length=64)]
+type Visibility = Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
+type Delay = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
+type Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
+type Priority = Annotated[int, Meta(ge=0, le=9)]
+type BatchLimit = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
+type ReceiptText = Annotated[str, Meta(max_length=64)]
 """A token that identifies one delivery. An unknown or superseded receipt is rejected with 409."""
-IdText = Annotated[str, Meta(min_length=1, max_length=256)]
+type IdText = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
-HeaderValue = str | int | float | bool | None
-Headers = dict[
+type HeaderValue = str | int | float | bool | None
+type Headers = dict[
     str, Annotated[msgspec.Raw, Meta(extra_json_schema=msgspec.json.schema(HeaderValue))]
 ]
 """Values stay undecoded so that numbers keep their digits. `_encode_headers` validates them."""
-Alternatives = Sequence[Mapping[str, object]]
+type Alternatives = Sequence[Mapping[str, object]]
 """JSON schemas of which a body must match exactly one."""
 
 

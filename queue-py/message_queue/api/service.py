@@ -7,7 +7,7 @@ Each queue belongs to a partition. One node, the partition's *leader*, runs all 
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from message_queue.api.responses import definite_failure
 from message_queue.core.operations import (
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from message_queue.node.service import NodeService
 
 # The API is a layer below the node, so it may name the node's class only in annotations.
-Service: TypeAlias = "NodeService"
+type Service = NodeService
 
 NODE_STOPPING: Final = definite_failure("Node is stopping")
 _NODE_LEFT: Final = definite_failure("Node has left the cluster")

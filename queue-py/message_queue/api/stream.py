@@ -111,7 +111,7 @@ would wait for that commit as well as for theirs.
 """
 _EMPTY_POLL_BACKOFF_S = (0.05, 0.2)
 _ERROR_BACKOFF_S = (0.1, 0.5)
-_RareItem = (
+type _RareItem = (
     PublishItem | NackItem | ReleaseItem | ExtendItem | SubscribeItem | UnsubscribeItem | RevokeItem
 )
 _OK = Response(200, b'{"status":"ok"}')

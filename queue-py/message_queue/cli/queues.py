@@ -20,7 +20,7 @@ from message_queue.cli.program import (
 )
 from message_queue.core.ids import parse_id
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
-from message_queue.vendor.nodekit.cli.commands import F, combine_options
+from message_queue.vendor.nodekit.cli.commands import combine_options
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.arguments import to_milliseconds
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -57,7 +57,7 @@ def queues(url: tuple[str, ...], token: Token | None, as_json: bool, queue: str 
     terminal.print_table(counts + activity, rows, always_json=as_json)
 
 
-def _setting_option(
+def _setting_option[F: Callable[..., Any]](
     flag: str, setting: str, value_type: click.ParamType[Any], help: str, *, optional: bool = True
 ) -> Callable[[F], F]:
     """Return an option whose value is the change `{setting: value}`, or `{}` if it is omitted.

@@ -15,7 +15,7 @@ from typing import Any
 _API_MODULE = "opentelemetry.trace"
 _TRACE_HEADERS = ("traceparent", "tracestate")
 
-Detach = Callable[[], None]
+type Detach = Callable[[], None]
 """A function that restores the previous context. Call it in the same task or thread."""
 
 

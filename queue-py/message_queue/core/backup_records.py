@@ -126,7 +126,7 @@ class MessageRecord(_Record, frozen=True, tag="message"):
         )
 
 
-BackupRecord = QueueRecord | TopicRecord | MessageRecord
+type BackupRecord = QueueRecord | TopicRecord | MessageRecord
 
 
 class BackupPage(Struct, frozen=True, omit_defaults=True):

@@ -43,7 +43,7 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-8[0-9a-f]{3}-[0
 _UUID_PAYLOAD_BITS: Final = 100
 """The bits of a UUID that hold the partition (7) and the tagged LSN (93)."""
 
-WireLsn = Annotated[int, Meta(ge=0)] | Annotated[bytes, Meta(max_length=12)]
+type WireLsn = Annotated[int, Meta(ge=0)] | Annotated[bytes, Meta(max_length=12)]
 """An untagged LSN in a form that MessagePack can encode. See `lsn_to_wire`."""
 
 

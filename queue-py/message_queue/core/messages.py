@@ -60,8 +60,8 @@ MAX_MEMBERS = 64
 RING_PARTITION: Final = 64
 """The partition that is replicated on all members and whose only setting is the ring."""
 
-Position = Annotated[int, Meta(ge=0, lt=MAX_NODES)]
-PartitionId = Annotated[int, Meta(ge=0, lt=4096)]
+type Position = Annotated[int, Meta(ge=0, lt=MAX_NODES)]
+type PartitionId = Annotated[int, Meta(ge=0, lt=4096)]
 
 
 class Member(Struct, frozen=True, array_like=True):
@@ -195,7 +195,7 @@ class Puts(Struct, frozen=True, array_like=True, tag=5):
     bodies: bytes  # The bodies, concatenated.
 
 
-LogEntry = Put | Ack | Set | LeaveJoint | Puts
+type LogEntry = Put | Ack | Set | LeaveJoint | Puts
 
 
 class Copy(Struct, frozen=True, array_like=True):
@@ -561,7 +561,7 @@ class ReleaseRecord(_EpochHeader, frozen=True, array_like=True, tag=8):
     replicas: tuple[Position, ...]
 
 
-LogRecord = (
+type LogRecord = (
     AppendRecord
     | CopyRecord
     | EpochRecord

@@ -33,10 +33,10 @@ MAX_VISIBILITY_MS: Final = 12 * 3600 * 1000
 MAX_DELAY_MS: Final = 90 * 24 * 3600 * 1000
 MAX_LIFETIME_MS: Final = 10 * 365 * 24 * 3600 * 1000
 
-Name = Annotated[str, Meta(min_length=1, max_length=256)]
-Lsn = Annotated[int, Meta(ge=0)]
+type Name = Annotated[str, Meta(min_length=1, max_length=256)]
+type Lsn = Annotated[int, Meta(ge=0)]
 """A message's log sequence number (LSN) within its partition, tagged as in its ID."""
-QueuePatterns = tuple[str, ...] | None
+type QueuePatterns = tuple[str, ...] | None
 """The queues that the caller may access, with `*` as a wildcard, or None for all queues.
 
 A message ID names no queue, so only the leader can check this. It treats a message of any other
@@ -444,10 +444,10 @@ class ExportPage(Struct, frozen=True, array_like=True):
 TopicOperation = Publish | ConfigureTopic | DeleteTopic | Subscribe | Unsubscribe | ShowTopic
 """Operations that go to the leader of a topic's partition."""
 
-DirectOperation = Produce | Settle | SettleRuns | Nack | Extend | Publish
+type DirectOperation = Produce | Settle | SettleRuns | Nack | Extend | Publish
 """Operations that never wait for a message to arrive, so they need no cancellation."""
 
-Operation = (
+type Operation = (
     Produce
     | Consume
     | Settle
@@ -503,12 +503,12 @@ class Response(Struct, frozen=True, array_like=True):
     """For a delivery of several messages, a receipt that acks all of them (see `SettleRuns`)."""
 
 
-ResponseCallback = Callable[[Response | None], None]
+type ResponseCallback = Callable[[Response | None], None]
 """Called once with the leader's response.
 
 None means that the node is no longer the leader and did nothing.
 """
-Cancel = Callable[[], None]
+type Cancel = Callable[[], None]
 """Called when a consumer disconnects. It ends the wait and releases any leased messages."""
 
 

@@ -18,14 +18,14 @@ from msgspec import Meta
 
 from message_queue.core.ids import unpack_lsn
 
-Count = Annotated[int, Meta(ge=0, le=2**53)]
-Span = tuple[Count, Count, Count]
+type Count = Annotated[int, Meta(ge=0, le=2**53)]
+type Span = tuple[Count, Count, Count]
 """An inclusive range of LSNs: (epoch, first seq, last seq)."""
-Spans = tuple[Span, ...]
+type Spans = tuple[Span, ...]
 """The wire format of a set of LSNs: disjoint spans, sorted by epoch and then by seq."""
 
-Chunk = tuple[Count, Count, Annotated[bytes, Meta(min_length=1, max_length=128)]]
-Chunks = tuple[Chunk, ...]
+type Chunk = tuple[Count, Count, Annotated[bytes, Meta(min_length=1, max_length=128)]]
+type Chunks = tuple[Chunk, ...]
 """The wire format of a set of LSNs with many holes.
 
 Each chunk is (epoch, n, bits), where bit i stands for seq n * 1024 + i. Chunks are sorted by epoch

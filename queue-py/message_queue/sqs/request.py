@@ -21,7 +21,7 @@ JSON_CONTENT_TYPE: Final = "application/x-amz-json-1.0"
 DEFAULT_REGION: Final = "us-east-1"
 _SCOPE: Final = re.compile(r"Credential=[^/,]*/\d*/([a-z0-9-]{1,40})/", re.ASCII)
 _PATH_PREFIX: Final = re.compile(r"/[\w.~%/-]{0,255}", re.ASCII)
-PendingAction = Coroutine[Any, Any, None]
+type PendingAction = Coroutine[Any, Any, None]
 
 
 def path_prefix(request: Request) -> str:
@@ -136,7 +136,7 @@ class SqsRequest:
         return match[1] if match else DEFAULT_REGION
 
 
-Handler = Callable[[Any, Any], PendingAction | None]
+type Handler = Callable[[Any, Any], PendingAction | None]
 """A function that takes a `SqsRequest`, or the subclass for its service, and the parameters."""
 
 

@@ -14,7 +14,7 @@ class AttributeValue(Struct, gc=False):
     BinaryValue: str | None = None
 
 
-AttributeValues = dict[str, AttributeValue]
+type AttributeValues = dict[str, AttributeValue]
 
 
 class QueueParams(Struct, kw_only=True):

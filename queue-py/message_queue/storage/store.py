@@ -61,7 +61,7 @@ _FRAME_CACHE_BYTES = 8 << 20
 _MIN_SHUTDOWN_SNAPSHOT_COST = 1_000
 _SHUTDOWN_SNAPSHOT_TIMEOUT_S = 1.5
 
-StoredPut = tuple[int, int, bytes, bytes]
+type StoredPut = tuple[int, int, bytes, bytes]
 """The (epoch, seq, meta, body) of a put."""
 
 

@@ -42,8 +42,8 @@ from queue_support.http_requests import (
 from testkit.cluster import waiting
 
 WRONG_NODE = error_response(421, "Wrong node", owner="127.0.0.1:8001")
-Address = tuple[str, int]
-RawResponse = tuple[bytes, dict[bytes, bytes], bytes]
+type Address = tuple[str, int]
+type RawResponse = tuple[bytes, dict[bytes, bytes], bytes]
 
 
 class FakeNode:

@@ -18,7 +18,7 @@ from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
 
-Handler = Callable[[World, list[Message]], Awaitable[None]]
+type Handler = Callable[[World, list[Message]], Awaitable[None]]
 
 
 def run(root: Path, handler: Handler, *, redelivers_first: bool = False) -> list[tuple[str, bool]]:

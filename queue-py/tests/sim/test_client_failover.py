@@ -17,7 +17,7 @@ from queue_support.sim.full_node import Machine
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 RECOVERY_S = 3.0
-Fault = Callable[[World, Machine, Machine], None]
+type Fault = Callable[[World, Machine, Machine], None]
 """Injects a fault, given the queue's owner and another node."""
 
 

@@ -41,7 +41,7 @@ pytestmark = [
 SEEDS = int(os.environ.get("CLIENT_SEEDS", "2"))
 FIRST_SEED = int(os.environ.get("SIM_SEED_FROM", "1"))
 SECONDS = float(os.environ.get("CLIENT_SECONDS", "5"))
-ConsumerEnding = Callable[[QueueClient], Awaitable[None]]
+type ConsumerEnding = Callable[[QueueClient], Awaitable[None]]
 
 
 async def consume_slowly(client: QueueClient) -> None:

@@ -13,7 +13,7 @@ from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
 PACKAGE = Path(message_queue.__file__).parent
-Calls = list[tuple[str, str]]
+type Calls = list[tuple[str, str]]
 """The (file, function) of each call, in order."""
 
 

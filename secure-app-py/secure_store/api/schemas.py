@@ -33,14 +33,14 @@ _MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # Parsing -0 as an integer would 
 
 # The patterns only document the schema. core.policy performs the full validation.
 _KEY_SCHEMA = {"pattern": r"^[^\u0000-\u001f\u007f]+$", "examples": ["a/b"]}
-Key = Annotated[str, Meta(min_length=1, max_length=256, extra_json_schema=_KEY_SCHEMA)]
-RoleName = Annotated[str, Meta(extra_json_schema={"pattern": r"^[a-z][a-z0-9._-]{0,63}$"})]
-VersionNumber = Annotated[int, Meta(ge=1, le=1 << 53)]
-ExpectedVersion = Annotated[int, Meta(ge=0, le=1 << 53)]
-PositiveMs = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
-RoleNames = Annotated[tuple[RoleName, ...], Meta(min_length=1, max_length=MAX_ROLES)]
-UseLimit = Annotated[int, Meta(ge=1, le=1 << 31)]
-TokenName = Annotated[str, Meta(max_length=64)]
+type Key = Annotated[str, Meta(min_length=1, max_length=256, extra_json_schema=_KEY_SCHEMA)]
+type RoleName = Annotated[str, Meta(extra_json_schema={"pattern": r"^[a-z][a-z0-9._-]{0,63}$"})]
+type VersionNumber = Annotated[int, Meta(ge=1, le=1 << 53)]
+type ExpectedVersion = Annotated[int, Meta(ge=0, le=1 << 53)]
+type PositiveMs = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
+type RoleNames = Annotated[tuple[RoleName, ...], Meta(min_length=1, max_length=MAX_ROLES)]
+type UseLimit = Annotated[int, Meta(ge=1, le=1 << 31)]
+type TokenName = Annotated[str, Meta(max_length=64)]
 
 
 class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -1,7 +1,7 @@
 """The node as the HTTP handlers see it, and the responses and errors that they share with it."""
 
 from enum import Enum
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from secure_store.node.node import StoreNode
 
 # The API is a layer below the node, so it may name the node's class only in annotations.
-Service: TypeAlias = "StoreNode"
+type Service = StoreNode
 
 
 class Listing(msgspec.Struct, frozen=True):

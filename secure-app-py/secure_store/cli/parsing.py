@@ -15,7 +15,7 @@ from secure_store.vendor.nodekit.cli.commands import combine_options
 from secure_store.vendor.nodekit.config.settings import canonical_flag
 from secure_store.vendor.nodekit.system import process
 
-Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+type Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 # A long flag with an optional `=value`. Word processors replace `--` with typographic dashes, so
 # those are accepted too.

@@ -30,8 +30,8 @@ from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_js
 
 DEFAULT_TIMEOUT_S = 15.0
 PAGE_SIZE = 500
-Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
-Versions = list[int]
+type Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
+type Versions = list[int]
 
 
 class SecureClient(CredentialMethods, AsyncOnly):

@@ -103,7 +103,7 @@ class _ErrorBody(msgspec.Struct):
 
 
 WireMessage = Message | AuditCheckpoint
-_Link = connections.Link[str | None, _Incarnation, WireMessage | _Closing]
+type _Link = connections.Link[str | None, _Incarnation, WireMessage | _Closing]
 
 
 @dataclass(slots=True)

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -87,7 +87,7 @@ class LinkTlsSettings(NamedTuple):
     tls_min: str
 
 
-TlsSettings: TypeAlias = "Config | WitnessConfig | LinkTlsSettings"
+type TlsSettings = Config | WitnessConfig | LinkTlsSettings
 
 
 class TlsState(NamedTuple):

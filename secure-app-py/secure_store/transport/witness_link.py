@@ -30,7 +30,7 @@ class _Endpoint(msgspec.Struct, frozen=True):
 
 
 WitnessMessage = WitnessRequest | Verdict
-WitnessConnection = connections.Link[str | None, _Endpoint, WitnessMessage]
+type WitnessConnection = connections.Link[str | None, _Endpoint, WitnessMessage]
 
 
 def create_links(

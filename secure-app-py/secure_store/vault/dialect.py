@@ -21,8 +21,8 @@ from secure_store.api.schemas import MAX_TTL_MS, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_refusal
 
-Duration = str | int | float | None  # A number of seconds, or text such as "1h30m".
-NameList = list[str] | str | None  # A list, or comma-separated text.
+type Duration = str | int | float | None  # A number of seconds, or text such as 1h30m.
+type NameList = list[str] | str | None  # A list, or comma-separated text.
 
 JSON = "application/json"  # hvac parses error bodies only if the content type is exactly this.
 DENIED = "permission denied"

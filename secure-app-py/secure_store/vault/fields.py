@@ -12,7 +12,7 @@ from secure_store.vault.dialect import NameList, read_body
 from secure_store.vendor.nodekit.formats.json_codec import stringify_values
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-Description = Annotated[str, msgspec.Meta(max_length=1024)]
+type Description = Annotated[str, msgspec.Meta(max_length=1024)]
 
 MAX_SETTINGS_BYTES = 256 * 1024
 # Vault's limits for a secret's custom_metadata.

@@ -64,7 +64,7 @@ MAX_PATCH_ATTEMPTS = 16
 # Sorts after every key in a folder, because no key contains this character.
 END_OF_FOLDER = "/\U0010ffff"
 _WRAPPER_START = b'{"value":'
-VersionNumbers = tuple[int | str, ...]
+type VersionNumbers = tuple[int | str, ...]
 
 
 class _Options(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from secure_store.vault.fields import parse_policies, split_names
 from secure_store.vault.tokens import TOKEN_TYPES
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-UseCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] | None
+type UseCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] | None
 # Types that are meant for token roles. For a login method's role, Vault replaces them and warns.
 _TOKEN_TYPE_ALIASES = {"default-service": "service", "default-batch": "batch"}
 

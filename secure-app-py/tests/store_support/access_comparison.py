@@ -42,7 +42,7 @@ MINUTE_MS = 60_000
 LOGIN_TTL_MS = 90 * MINUTE_MS
 MAX_WATCHES = 6
 
-Step = Callable[[], Awaitable[None]]
+type Step = Callable[[], Awaitable[None]]
 
 
 def _distinguishable_keys() -> list[str]:

@@ -150,8 +150,8 @@ class Token:
     is_revoked: bool = False
 
 
-Caller = Token | StaticToken
-Credential = Token | AppRole | SecretId | Mount | JwtRole
+type Caller = Token | StaticToken
+type Credential = Token | AppRole | SecretId | Mount | JwtRole
 
 
 @dataclass(eq=False)

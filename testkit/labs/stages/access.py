@@ -10,8 +10,10 @@ from secure_store.core.access.policy import Effect, Rule, Verb
 from testkit.labs.checks import Check, Stage, checks_of, expect_call
 from testkit.visualize import Recording, Row
 
-_Case = tuple[Sequence[Rule], Verb, str, object]  # The rules, a request and the expected result.
-_Function = Callable[[Sequence[Rule], Verb, str], object]
+type _Case = tuple[
+    Sequence[Rule], Verb, str, object
+]  # The rules, a request and the expected result.
+type _Function = Callable[[Sequence[Rule], Verb, str], object]
 # Every pattern that matches a/b/c, from the most to the least specific one.
 _RANKING = (
     "a/b/c",

@@ -77,8 +77,8 @@ class Folder:
     is_link: bool = False
 
 
-Entry = File | Folder
-_Member = tuple[Sequence[str], Callable[[], AbstractContextManager[Readable]]]
+type Entry = File | Folder
+type _Member = tuple[Sequence[str], Callable[[], AbstractContextManager[Readable]]]
 
 
 class Budget:

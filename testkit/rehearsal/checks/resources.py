@@ -22,7 +22,7 @@ from typing import Final
 
 from testkit.supervisor import children
 
-Usage = Mapping[str, float]
+type Usage = Mapping[str, float]
 
 # Pools of threads and connections fill on demand, and logs grow until their first compaction.
 ALLOWED_GROWTH: Final = {"memory MiB": 24, "descriptors": 16, "threads": 8, "disk MiB": 24}

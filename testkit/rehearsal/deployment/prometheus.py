@@ -23,7 +23,7 @@ ADDRESS: Final = "127.0.0.1:9090"
 RULES: Final = ROOT / "deploy/alerts.yml"
 ALERT_TIMEOUT_S: Final = 150.0
 
-Alerts = set[tuple[str, str]]  # The name and the job of each alert.
+type Alerts = set[tuple[str, str]]  # The name and the job of each alert.
 
 
 def _read_rules() -> list[dict[str, Any]]:

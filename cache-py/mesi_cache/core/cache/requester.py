@@ -345,7 +345,7 @@ class Requester:
         return session
 
 
-_ActionHandler = Callable[[Requester, Step, Line, State, Message | None], None]
+type _ActionHandler = Callable[[Requester, Step, Line, State, Message | None], None]
 _ACTION_HANDLERS: dict[Action, _ActionHandler] = {
     Action.SEND_GETS: Requester._do_send_request,
     Action.SEND_GETM: Requester._do_send_request,

@@ -143,7 +143,7 @@ class S3Fifo(dict[str, Line]):
             self.ghost.popitem(last=False)
 
 
-Slots = Lru | S3Fifo
+type Slots = Lru | S3Fifo
 
 
 def create_slots(policy: Policy, capacity: int) -> Slots:

@@ -177,7 +177,7 @@ TABLE: dict[tuple[State, Event], Row] = {
 }
 
 READABLE = frozenset({S.S, S.E, S.M, S.SM_D})
-MesiState = Literal["M", "E", "S"]  # The state that clients see.
+type MesiState = Literal["M", "E", "S"]  # The state that clients see.
 MESI_LETTER: dict[State, MesiState] = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}
 OWNING = frozenset({S.E, S.M})
 REQUESTING = frozenset({S.IS_D, S.IS_D_I, S.IM_D, S.SM_D})

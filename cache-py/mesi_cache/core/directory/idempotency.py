@@ -29,7 +29,7 @@ BACKUP_FACTOR = 2  # A backup records the keys of other homes in addition to its
 REUSED = Outcome("reused", 0)
 FULL = Outcome("full", 0)
 
-IdempotencyRow = tuple[str, str, int, Outcome]  # Name, fingerprint, expiry time, outcome.
+type IdempotencyRow = tuple[str, str, int, Outcome]  # Name, fingerprint, expiry time, outcome.
 
 
 class IdempotencyTable:

@@ -13,8 +13,8 @@ from mesi_cache.core.records import IdempotencyKey, LogEntry, Outcome
 from mesi_cache.core.step import Step
 
 # Member, lowest operation ID that it still waits for, operation ID, outcome.
-AppliedRow = tuple[str, int, int, Outcome | None]
-KeyFilter = Callable[[str], bool]
+type AppliedRow = tuple[str, int, int, Outcome | None]
+type KeyFilter = Callable[[str], bool]
 
 
 def outcome_filter(key_filter: KeyFilter) -> Callable[[Outcome], bool]:

@@ -73,7 +73,7 @@ class Action(StrEnum):
 
 
 S, E, A = State, Event, Action  # Abbreviations that keep each row on one line.
-Row = tuple[State, tuple[Action, ...]]  # The next state, and the actions to run.
+type Row = tuple[State, tuple[Action, ...]]  # The next state, and the actions to run.
 
 _ROWS: dict[State, dict[Event, Row]] = {
     S.N: {E.REQUEST: (S.BUSY_LOAD, (A.LOAD,))},

@@ -51,7 +51,7 @@ from mesi_cache.core.step import NEVER, Step
 # The result of a join or leave request. "begun": the change has started. "done": there is nothing
 # to change. "busy": another change is in progress. "elsewhere": another member is the coordinator.
 # "last": the last member cannot leave.
-ChangeResult = Literal["begun", "done", "busy", "elsewhere", "last"]
+type ChangeResult = Literal["begun", "done", "busy", "elsewhere", "last"]
 
 
 class Membership:

@@ -22,7 +22,7 @@ MAX_COPY_BYTES = 1 << 20  # A larger value would hold up the revocations behind 
 MAX_BATCH = 500  # Of the messages in a client's frame, and of the keys in a `Keepalive`.
 
 # The pattern excludes the nodes' internal keys.
-Key = Annotated[str, msgspec.Meta(max_length=MAX_STORED_KEY_BYTES, pattern=r"^[^\x00]+$")]
+type Key = Annotated[str, msgspec.Meta(max_length=MAX_STORED_KEY_BYTES, pattern=r"^[^\x00]+$")]
 
 
 class Borrow(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -76,5 +76,5 @@ class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to client: end the session with `Goodbye`. Its lease is not extended again."""
 
 
-ToLender = Borrow | Release | Keepalive | Goodbye
-ToBorrower = Lend | Revoke | Lease | Dismiss
+type ToLender = Borrow | Release | Keepalive | Goodbye
+type ToBorrower = Lend | Revoke | Lease | Dismiss

@@ -12,7 +12,7 @@ import msgspec
 from mesi_cache.core.outcome_pages import AppliedRows, IdempotencyRows, OutcomeCursor
 from mesi_cache.core.replication.view import View
 
-Ballot = tuple[int, str]  # A round number, and the proposer's name to break ties.
+type Ballot = tuple[int, str]  # A round number, and the proposer's name to break ties.
 NO_BALLOT: Ballot = (0, "")
 
 

@@ -29,7 +29,9 @@ from mesi_cache.core.replication.messages import CopyStage, Heartbeat, Withdrawa
 from mesi_cache.core.replication.state import UNKNOWN_LOSS
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View
 
-Statuses = Mapping[str, Heartbeat]  # The latest heartbeat of each live member, including this one.
+type Statuses = Mapping[
+    str, Heartbeat
+]  # The latest heartbeat of each live member, including this one.
 
 
 def is_stable(members: Members, view: View, statuses: Statuses) -> bool:

@@ -26,7 +26,7 @@ MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with ea
 MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
 ENTRY_OVERHEAD_BYTES = 100
 _RESPONSES = (OwnerWriteAck, Grant)  # The only messages that reveal a write.
-Roles = Callable[[str], tuple[tuple[str, ...], tuple[str, ...]]]  # See `ViewPlacement.roles`.
+type Roles = Callable[[str], tuple[tuple[str, ...], tuple[str, ...]]]  # See `ViewPlacement.roles`.
 
 
 class _Batch:

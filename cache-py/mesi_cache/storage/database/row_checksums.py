@@ -24,8 +24,8 @@ import msgspec
 from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.store import PAGE_SIZE, KeySelector, take_page
 
-Row = tuple[Any, ...]
-RecordRow = tuple[str, bytes | None, int, int]
+type Row = tuple[Any, ...]
+type RecordRow = tuple[str, bytes | None, int, int]
 _MAX_KEYS = 150  # Per statement, to stay below SQLite's limit on parameters.
 _MISMATCH = "a row of table {} does not match its checksum"
 

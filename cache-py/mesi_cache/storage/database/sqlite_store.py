@@ -88,7 +88,7 @@ class OriginVersion:
 
 # A write that was sent to the origin: the digest of its value (b"" for a delete), and the time
 # until which it may still take effect.
-SentWrite = tuple[bytes, int]
+type SentWrite = tuple[bytes, int]
 
 
 @dataclass(frozen=True, slots=True)

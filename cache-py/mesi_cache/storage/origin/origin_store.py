@@ -67,7 +67,7 @@ MAX_LAG_S = 5.0  # A write-through request times out before this much time has p
 SLOW_FAILURE_S = 1.0  # After a failure this slow, reads fail immediately for the same duration.
 ABSENT_DIGEST = b""  # Stands for an absent value in sets of digests.
 
-Values = Mapping[str, OriginValue | StoreUnavailableError | None]
+type Values = Mapping[str, OriginValue | StoreUnavailableError | None]
 
 
 class OriginStore(FileStore):

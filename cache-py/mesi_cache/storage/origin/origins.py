@@ -74,7 +74,7 @@ class OriginWrite:
     only_digests: frozenset[bytes] | None = None
 
 
-PutResult = WriteRejectedError | StoreUnavailableError | None  # None means success.
+type PutResult = WriteRejectedError | StoreUnavailableError | None  # None means success.
 
 
 class Origin(Protocol):

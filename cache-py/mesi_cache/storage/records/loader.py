@@ -23,7 +23,7 @@ from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 MAX_CONCURRENT_LOADS = 8  # A few loads are enough to hide a remote store's latency.
 LOAD_CHUNK_SIZE = 64
 
-OnLoaded = Callable[[Sequence[tuple[str, LoadResult]]], None]
+type OnLoaded = Callable[[Sequence[tuple[str, LoadResult]]], None]
 
 
 class Loader:

@@ -27,7 +27,7 @@ KEY_OVERHEAD_BYTES = 100  # Counted for each key, so that the limit also bounds 
 MAX_DISK_FACTOR = 5  # Bytes of disk for each counted one. A value of 1 KB takes a page of 4 KiB.
 _OVERSIZED_US = -1  # Replaces the last use of a value that can never fit, so that it goes first.
 
-_Entry = tuple[int, int, int]  # The last use, the counted size and the expiry time.
+type _Entry = tuple[int, int, int]  # The last use, the counted size and the expiry time.
 
 
 class StoreUsage:

@@ -30,7 +30,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 # A restore is rejected if this node's clock is further behind the backup's creation time.
 MAX_CLOCK_SKEW_S = 5.0
 _MAX_LAST_TOKEN = 3 << 61  # Later tokens must still fit into a signed 64-bit integer.
-_Count = Annotated[int, Meta(ge=0, le=1 << 40)]
+type _Count = Annotated[int, Meta(ge=0, le=1 << 40)]
 
 
 class BackupHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

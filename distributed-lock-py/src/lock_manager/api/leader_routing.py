@@ -21,7 +21,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder, wants_forwarding
 
-AsyncHandler = Callable[[Request], Coroutine[Any, Any, None]]
+type AsyncHandler = Callable[[Request], Coroutine[Any, Any, None]]
 _WAITING_PATHS = ("/acquire", "/watch")
 _CONNECTIONS_PER_FORWARD = 2  # One from the client and one to the leader.
 

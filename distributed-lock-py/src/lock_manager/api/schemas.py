@@ -29,13 +29,13 @@ MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256
 MAX_VALUE_BYTES = 1024
 MAX_WAIT_MS = 86_400_000
-Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
-Permits = Annotated[int, Meta(ge=1, le=1 << 31)]
-Token = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
-Ttl = Annotated[int, Meta(ge=1, le=1 << 40)]
-Tokens = Annotated[dict[Name, Token], Meta(min_length=1, max_length=1000)]
-MinToken = Annotated[int, Meta(ge=1, le=1 << 62)]  # The limit leaves room for later tokens.
-Value = Annotated[str, Meta(min_length=1, max_length=MAX_VALUE_BYTES)]
+type Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
+type Permits = Annotated[int, Meta(ge=1, le=1 << 31)]
+type Token = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+type Ttl = Annotated[int, Meta(ge=1, le=1 << 40)]
+type Tokens = Annotated[dict[Name, Token], Meta(min_length=1, max_length=1000)]
+type MinToken = Annotated[int, Meta(ge=1, le=1 << 62)]  # The limit leaves room for later tokens.
+type Value = Annotated[str, Meta(min_length=1, max_length=MAX_VALUE_BYTES)]
 
 
 class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

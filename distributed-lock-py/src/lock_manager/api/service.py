@@ -1,6 +1,6 @@
 """The types through which the HTTP handlers use a node."""
 
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 from lock_manager.core.locks.replies import Reply
 
@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from lock_manager.node.service import NodeService
 
 # The API is a layer below the node, so it may name the node's classes only in annotations.
-LockService: TypeAlias = "NodeService"
+type LockService = NodeService
 
 
 class Listener(Protocol):

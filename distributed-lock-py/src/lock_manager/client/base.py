@@ -19,8 +19,8 @@ from lock_manager.vendor.nodekit.client.settings import read_settings
 
 SERVICE = "lock_manager"
 
-Asks = Sequence[str | Mapping[str, Any]]
-SpecSource = LockSpec | Callable[..., LockSpec]
+type Asks = Sequence[str | Mapping[str, Any]]
+type SpecSource = LockSpec | Callable[..., LockSpec]
 """A request for locks, or a function that derives one from a decorated function's arguments."""
 
 

@@ -30,7 +30,7 @@ from lock_manager.core.raft import (
     WonElection,
 )
 
-NameLookup = Callable[[int], str]  # Maps a Raft node ID to the node's name.
+type NameLookup = Callable[[int], str]  # Maps a Raft node ID to the node's name.
 
 
 def describe_notification(event: Notification, name_of: NameLookup) -> str | None:

@@ -72,7 +72,7 @@ class _Rewrite(NamedTuple):
     peers: tuple[PeerIdentity, ...]
 
 
-_Item = Persist | PeerIdentity | _Task | _Rewrite
+type _Item = Persist | PeerIdentity | _Task | _Rewrite
 
 
 class Store:

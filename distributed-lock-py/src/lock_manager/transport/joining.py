@@ -44,8 +44,8 @@ class JoinResponse(msgspec.Struct, frozen=True):
     leader_addr: str = ""  # The Raft address at which to repeat the request, if any.
 
 
-JoinLink = Link[JoinRequest | None, JoinRequest, JoinResponse]
-JoinLinks = PeerLinks[JoinRequest | None, JoinRequest, JoinResponse]
+type JoinLink = Link[JoinRequest | None, JoinRequest, JoinResponse]
+type JoinLinks = PeerLinks[JoinRequest | None, JoinRequest, JoinResponse]
 
 
 def _describe_node(config: Config) -> JoinRequest:

@@ -31,7 +31,7 @@ REMOVED_PEER_GRACE_S = 5.0
 UNREACHABLE_REPORT_DELAY_S = 3.0  # A peer that is unreachable for this long is reported in the log.
 CHECK_INTERVAL_S = 1.0
 
-RaftLink = Link[int, Hello, Message]
+type RaftLink = Link[int, Hello, Message]
 
 
 class PeerTransport:

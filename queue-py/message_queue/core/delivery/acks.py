@@ -12,7 +12,7 @@ from message_queue.core.delivery.results import AckVerdicts, AllAcked, Result
 from message_queue.core.ids import untag_lsn
 from message_queue.core.operations import QueuePatterns, Settle, SettledRuns, SettleRuns
 
-AckResult = tuple[Result, list[tuple[int, int]]]
+type AckResult = tuple[Result, list[tuple[int, int]]]
 """The result of an ack, and the (first, last) spans of the messages that are now SETTLING."""
 _ONE_ACKED = AllAcked(1)
 

@@ -13,7 +13,7 @@ PROGRESS_RETENTION_MS = 600_000
 MAX_PROGRESS_ENTRIES = 10_000
 """The number of entries in `Activity.progress` that survive a sample. A consumer has two."""
 
-ConsumerKey = tuple[str, int | None]
+type ConsumerKey = tuple[str, int | None]
 """The `name` and the `consumer` of a `Ticket`.
 
 None stands for all consumers with that name, or for all consumers if the name is empty.

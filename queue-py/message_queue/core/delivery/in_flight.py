@@ -103,9 +103,9 @@ class InFlightBatch(Struct, eq=False, gc=False):
         )
 
 
-Leased = MessageEntry | InFlightBatch
+type Leased = MessageEntry | InFlightBatch
 """One message or a batch of messages that is leased to a consumer."""
-ReceiptSpans = Sequence[tuple[int, int, Receipt]]
+type ReceiptSpans = Sequence[tuple[int, int, Receipt]]
 """The (first LSN, last LSN, receipt) of each part of a delivery."""
 
 

@@ -26,7 +26,7 @@ POSITION_PREFIX: Final = "position/"
 """The key prefix of a queue's position in a topic, followed by queue, `SEPARATOR` and topic."""
 RESTORE_SOURCE: Final = "\0restore"
 """The name under which a queue stores its position in a restore. No topic can have this name."""
-Position = tuple[int, int]
+type Position = tuple[int, int]
 """The lineage of a topic's partition, and the LSN up to which a queue has the topic's messages."""
 position_decoder: Final[msgspec.msgpack.Decoder[WireLsn]] = msgspec.msgpack.Decoder(WireLsn)
 _stored_position_decoder = msgspec.msgpack.Decoder(tuple[int, WireLsn])

@@ -31,7 +31,7 @@ from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import Ticket
 from message_queue.core.sequence_sets import CHUNK_BITS
 
-SpanVerdict = tuple[int, int, Verdict]
+type SpanVerdict = tuple[int, int, Verdict]
 """The (first LSN, last LSN, verdict) of consecutive messages with the same outcome."""
 
 

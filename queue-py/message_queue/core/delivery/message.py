@@ -386,7 +386,7 @@ class PlainMeta(Struct, frozen=True, gc=False):
     enqueued_ms: int
 
 
-Meta = MessageMeta | DedupeMark | DedupeMarks
+type Meta = MessageMeta | DedupeMark | DedupeMarks
 PRIORITY_BITS: Final = 4
 UNREADABLE_BYTES: Final = 256
 """The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""

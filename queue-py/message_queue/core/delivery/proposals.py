@@ -31,7 +31,7 @@ from message_queue.core.sequence_sets import SequenceSet, Spans
 
 META_SHARING_MS: Final = 5
 """How long a meta, including its timestamp, may be reused for new messages."""
-LsnSpans = Iterable[tuple[int, int]]
+type LsnSpans = Iterable[tuple[int, int]]
 """Ranges of consecutive packed LSNs, each as (first, last)."""
 
 
@@ -245,7 +245,7 @@ class SettingChange(Struct, frozen=True):
         return [self.draft]
 
 
-Proposal = ProduceBatch | RemovalBatch | SettingChange
+type Proposal = ProduceBatch | RemovalBatch | SettingChange
 """A change that waits for its drafts to commit."""
 
 

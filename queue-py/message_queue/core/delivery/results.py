@@ -159,10 +159,10 @@ class TooManySubscriptions(Struct, frozen=True):
     limit: int
 
 
-Rejection = InvalidField | NoSuchQueue | QueueFull | NoSuchTopic | TooManySubscriptions
+type Rejection = InvalidField | NoSuchQueue | QueueFull | NoSuchTopic | TooManySubscriptions
 """The reason why an operation had no effect."""
 
-Result = (
+type Result = (
     Outcome
     | Produced
     | AllAcked

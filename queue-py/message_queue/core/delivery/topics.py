@@ -76,7 +76,7 @@ MAX_COPIES: Final = 100_000
 
 Each entry stores the names of its targets.
 """
-Matches = dict[Filter, set[int]]
+type Matches = dict[Filter, set[int]]
 """For each filter, the positions of the matching messages in a publish."""
 
 

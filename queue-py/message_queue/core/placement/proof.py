@@ -14,7 +14,7 @@ from functools import lru_cache
 from message_queue.core.messages import Membership
 from message_queue.core.placement.membership import before_change, placement
 
-_Replicas = tuple[int, ...]
+type _Replicas = tuple[int, ...]
 
 
 @lru_cache(maxsize=16)

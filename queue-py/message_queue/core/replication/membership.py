@@ -235,7 +235,7 @@ class ChangeAccepted(Struct, frozen=True):
     effects: Effects
 
 
-ChangeOutcome = ChangeAccepted | ChangeRejected | NotLeader
+type ChangeOutcome = ChangeAccepted | ChangeRejected | NotLeader
 
 
 class RingCoordinator:

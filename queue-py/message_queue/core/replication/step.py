@@ -127,7 +127,7 @@ class SetDraft(Struct, frozen=True):
     value: bytes
 
 
-Draft = PutDraft | RunDraft | AckDraft | SetDraft
+type Draft = PutDraft | RunDraft | AckDraft | SetDraft
 
 
 class NotLeader(Struct, frozen=True):

@@ -39,7 +39,7 @@ MAX_DELAYED_BYTES: Final = 256 * 1024
 RECORD_BYTES: Final = 64
 """The size that each record counts in addition to its body. It limits the number of records."""
 
-Outgoing = tuple[int, PeerMessage]
+type Outgoing = tuple[int, PeerMessage]
 """A message and the position of its recipient."""
 
 

@@ -41,9 +41,9 @@ READ_AHEAD_BYTES = 4 << 20
 FETCH_BATCH_SIZE = 1024
 """Maximum number of messages in one fetch, which blocks the event loop for a few milliseconds."""
 MAX_TRACKED_QUEUES = 1000
-StoredPuts = dict[int, tuple[bytes, bytes]]
+type StoredPuts = dict[int, tuple[bytes, bytes]]
 """A mapping from LSN to (encoded metadata, body)."""
-Spawn = Callable[[Coroutine[Any, Any, None]], object]
+type Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
 class BodyReader:

@@ -12,7 +12,7 @@ log = logging.getLogger("message_queue.node.drop_reporter")
 
 INTERVAL_S: Final = 60.0
 """Each queue and reason is logged at most this often. The next line covers the drops in between."""
-_Cause = tuple[DropReason, str, str | None]
+type _Cause = tuple[DropReason, str, str | None]
 
 
 class DropReporter:

@@ -25,7 +25,7 @@ from message_queue.node.routing.listing import collect
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
 
-Commit = Callable[[Callable[[int], Response | None]], Awaitable[Response | None]]
+type Commit = Callable[[Callable[[int], Response | None]], Awaitable[Response | None]]
 """A function that starts a change with a new token, and waits for its response."""
 
 

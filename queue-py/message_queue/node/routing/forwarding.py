@@ -46,7 +46,7 @@ NO_RESPONSE = unknown_outcome("No answer from the owner")
 _TYPES_WITH_LSNS: Final = frozenset({Settle, SettleRuns, Nack, Extend})
 _NO_TICKET: Final = Ticket()
 
-Send = Callable[[int, NodeMessage], bool]
+type Send = Callable[[int, NodeMessage], bool]
 """Queues a message for a peer. Returns False if the connection is down or its buffer is full."""
 
 

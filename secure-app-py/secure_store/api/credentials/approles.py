@@ -17,7 +17,7 @@ from secure_store.api.reference.responses import Count, Ok, TokenMade
 from secure_store.api.schemas import PositiveMs, RoleNames, UseLimit, read_json
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-Credential = Annotated[str, Meta(min_length=1, max_length=access.MAX_TOKEN_CHARACTERS)]
+type Credential = Annotated[str, Meta(min_length=1, max_length=access.MAX_TOKEN_CHARACTERS)]
 
 
 class AppRoleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -27,7 +27,7 @@ from secure_store.core.keyspace.plan import AddOp, Op, OperationFailedError, Ren
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_limit
 
-Ceilings = tuple[tuple[str, ...], ...]
+type Ceilings = tuple[tuple[str, ...], ...]
 
 MAX_CEILINGS = 8  # Limit on the distinct role sets among a token's ancestors.
 # The longest life of a token that an ordinary, never-expiring token creates. It bounds how long the

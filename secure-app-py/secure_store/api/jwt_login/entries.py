@@ -17,7 +17,7 @@ from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX, JWT_ROLE
 from secure_store.vendor.nodekit.client.redaction import Redacted
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-MountType = Literal["jwt", "kubernetes"]
+type MountType = Literal["jwt", "kubernetes"]
 
 MAX_BOUND_VALUES = 500  # Per JWT role. A login compares each with every item of its claim.
 

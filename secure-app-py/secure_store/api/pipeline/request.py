@@ -116,5 +116,5 @@ class Dialect:
 
 
 # A handler returns a response directly or is a coroutine function.
-Handler = Callable[[RequestContext], Response | Awaitable[Response]]
-Stream = Callable[[RequestContext, web.BaseRequest], Awaitable[web.StreamResponse]]
+type Handler = Callable[[RequestContext], Response | Awaitable[Response]]
+type Stream = Callable[[RequestContext, web.BaseRequest], Awaitable[web.StreamResponse]]

@@ -18,8 +18,8 @@ from secure_store.core.access.policy import Rule, Verb
 from secure_store.core.replication.messages import Mode, Role
 from secure_store.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
-Count = Annotated[int, Meta(ge=0)]
-Ok = Literal["ok"]
+type Count = Annotated[int, Meta(ge=0)]
+type Ok = Literal["ok"]
 
 
 class _StrictResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -22,7 +22,7 @@ from secure_store.vendor.nodekit.formats import encoding
 
 ROLE_ID_VARIABLE = "SECURE_STORE_ROLE_ID"
 
-_Login = Callable[[SecureClient], Awaitable[NewToken]]
+type _Login = Callable[[SecureClient], Awaitable[NewToken]]
 
 
 @click.command(

@@ -8,8 +8,8 @@ import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 
-BoundValue = str | bool | int
-BoundClaims = dict[str, BoundValue | list[BoundValue]]
+type BoundValue = str | bool | int
+type BoundClaims = dict[str, BoundValue | list[BoundValue]]
 
 # Every JWT that passes the other checks has acceptable values of these claims.
 _CLAIMS_CHECKED_ANYWAY = ("aud", "iss", "/aud", "/iss", "/aud/0")

@@ -27,7 +27,7 @@ import msgspec
 
 from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
 
-Verb = Literal["read", "write", "delete", "list", "audit", "admin", "destroy"]
+type Verb = Literal["read", "write", "delete", "list", "audit", "admin", "destroy"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin", "destroy")
 
 MAX_KEY_BYTES = 256

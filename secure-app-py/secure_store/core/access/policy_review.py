@@ -32,7 +32,7 @@ from secure_store.core.access.privilege_check import exceeds_permissions, find_e
 MAX_WARNINGS = 20  # For each role.
 MAX_RULE_PAIRS = 250_000  # Enough for the largest policy. It bounds the work for sets of roles.
 
-Policies = Mapping[str, tuple[Rule, ...]]
+type Policies = Mapping[str, tuple[Rule, ...]]
 
 
 def review_change(

@@ -17,7 +17,7 @@ _UNMENTIONED_SEGMENT = "+"  # No pattern has this segment as a literal.
 
 # The state of a trie search after some segments, from most to least specific. A trie node may still
 # yield a decision. A bool is the decision of a `*` rule, which applies to any further segments.
-_SearchState = tuple[TrieNode | bool, ...]
+type _SearchState = tuple[TrieNode | bool, ...]
 
 
 def exceeds_permissions(child: CompiledRules, parent: CompiledRules) -> bool:

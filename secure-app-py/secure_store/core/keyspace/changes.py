@@ -211,7 +211,7 @@ class Genesis(msgspec.Struct, frozen=True, array_like=True, tag="genesis"):
 # If `isinstance` fails for a struct class, it calls the metaclass. Code that runs for every change
 # therefore compares `type(change)` instead, so these classes must have no subclasses.
 TokenChange = PutToken | RevokeToken | UseToken
-Change = (
+type Change = (
     PutValue
     | MarkDeleted
     | Destroy

@@ -136,9 +136,9 @@ class DeletePolicyOp(msgspec.Struct, frozen=True):
     role: str
 
 
-KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp | ConsumeOp
+type KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp | ConsumeOp
 AccessOp = RenewOp | RevokeOp | AdoptOp | UseTokenOp | AddOp
-Op = KeyOp | AccessOp | DeletePolicyOp
+type Op = KeyOp | AccessOp | DeletePolicyOp
 
 
 class Idempotency(msgspec.Struct, frozen=True):
@@ -251,7 +251,7 @@ class OperationFailedError(Exception):
 
 
 # A response is a change while its record is in memory, and a row once the record is applied.
-CachedResponse = CacheResponse | StoredResponse
+type CachedResponse = CacheResponse | StoredResponse
 
 
 class HeadView(Protocol):

@@ -189,7 +189,7 @@ class InstallSnapshot(msgspec.Struct, frozen=True):
     state: DurableState
 
 
-PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
+type PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
 
 
 # Events
@@ -305,7 +305,7 @@ class Shutdown(msgspec.Struct, frozen=True):
     now_ms: int
 
 
-Event = (
+type Event = (
     WritesArrived
     | WritesPlanned
     | Persisted

@@ -15,8 +15,8 @@ from secure_store.core.replication.records import Position, Record
 DISK_FULL = "Disk full"  # The error sent to clients, and by a replica to its primary.
 DISK_SLOW = "Disk slow or hung"  # Sent to the other node.
 
-Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
-Name = Annotated[str, Meta(max_length=256)]
+type Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
+type Name = Annotated[str, Meta(max_length=256)]
 
 
 class Role(Enum):

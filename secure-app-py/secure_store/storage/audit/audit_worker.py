@@ -32,7 +32,7 @@ class FlushUrgency(IntEnum):
     SYNCED = 2
 
 
-ChainEnd = tuple[int, bytes]  # The sequence number and MAC of a line.
+type ChainEnd = tuple[int, bytes]  # The sequence number and MAC of a line.
 
 
 class SinkWorker:

@@ -14,7 +14,7 @@ TRIM_BYTES = 2 << 20  # A larger deletion would delay the writes that wait.
 CHECKPOINT_BYTES = 3 << 20  # Checkpoint after this much WAL data. See connection.WAL_BYTES.
 
 # The replication log's first record (0 if it is empty), its number of records and its size.
-LogExtent = tuple[int, int, int]
+type LogExtent = tuple[int, int, int]
 
 
 class SpaceUpkeep:

@@ -22,7 +22,7 @@ from secure_store.storage.writer.saved_watermark import SavedWatermark
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 
 # What a rollback must restore in memory.
-_Counters = tuple[LogExtent, AuditWatermark]
+type _Counters = tuple[LogExtent, AuditWatermark]
 
 
 class OpenCommit(NamedTuple):

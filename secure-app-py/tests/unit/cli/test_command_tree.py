@@ -37,7 +37,7 @@ class Result(NamedTuple):
     stderr: str
 
 
-Run = Callable[[str, str], Result]
+type Run = Callable[[str, str], Result]
 
 
 @pytest.fixture

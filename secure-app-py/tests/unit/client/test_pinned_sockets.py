@@ -23,7 +23,7 @@ import socket
 from secure_store import Trust
 Trust(pin="00" * 32).context().wrap_socket(socket.create_connection({address})).sendall(b"token")
 """
-Sender = Callable[[ssl.SSLContext, socket.socket], object]
+type Sender = Callable[[ssl.SSLContext, socket.socket], object]
 
 
 def send_after_handshake(context: ssl.SSLContext, connection: socket.socket) -> None:

@@ -17,7 +17,7 @@ MIN_COMPACTED_COUNT = 4
 
 # The position of each hold, how many positions are visible, the count at which to compact them, and
 # the only thread that may add one.
-_Record = tuple[dict["weakref.ref[AnyHold]", int], int, int, int | None]
+type _Record = tuple[dict[weakref.ref[AnyHold], int], int, int, int | None]
 _record: ContextVar[_Record] = ContextVar("holds", default=({}, 0, 0, None))
 
 

@@ -82,7 +82,7 @@ class Hold[C: CallerClaim, H]:
             return not claim.is_joinable
 
 
-AnyHold = Hold[Any, Any]
+type AnyHold = Hold[Any, Any]
 
 
 def select_owned[T: AnyHold](candidates: dict[T, bool], caller: Caller) -> list[T]:

@@ -22,7 +22,7 @@ MAX_REMEMBERED_WARNINGS = 1000
 
 log = logging.getLogger(__name__)
 
-Candidates = dict[AnyHold, bool]
+type Candidates = dict[AnyHold, bool]
 """The holds that may concern a caller, and whether each is in its context."""
 
 

@@ -53,8 +53,8 @@ _POOL_NAMES = frozenset().union(
     *map(dir, (queue.Queue, deque, Future, threading.Semaphore, threading.Event, threading.Thread))
 )
 
-_Path = tuple[tuple[CodeType, int], ...]
-Stack = dict[int, FrameType]
+type _Path = tuple[tuple[CodeType, int], ...]
+type Stack = dict[int, FrameType]
 """The running frames by their IDs. Top-level code is also listed by the ID of its globals."""
 
 

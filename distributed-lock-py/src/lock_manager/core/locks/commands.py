@@ -243,7 +243,7 @@ class Restore(msgspec.Struct, frozen=True, array_like=True, tag=11):
     request_id: str = ""
 
 
-Command = (
+type Command = (
     Acquire
     | AcquireWithOptions
     | CallerAcquire

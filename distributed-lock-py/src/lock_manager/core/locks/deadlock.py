@@ -31,7 +31,7 @@ from lock_manager.core.locks.table import LockTable
 # The fast path inspects at most this many holds before it falls back to the full search.
 _MAX_FAST_PATH_HOLDS = 64
 
-_Caller = str | Waiter  # A client ID, or a waiter that has `holding`.
+type _Caller = str | Waiter  # A client ID, or a waiter that has `holding`.
 
 
 def find_cycle(table: LockTable, waiter: Waiter) -> tuple[str, ...]:

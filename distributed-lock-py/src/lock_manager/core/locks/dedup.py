@@ -45,8 +45,10 @@ def request_key(client_id: str, request_id: str) -> str:
     return f"{len(client_id)}:{client_id}{request_id}" if request_id else ""
 
 
-CacheRow = tuple[int, str, CachedReply]  # In a snapshot: the expiry time, the key and the entry.
-EncodedRow = tuple[int, str, msgspec.Raw]  # The same, with an encoded entry.
+type CacheRow = tuple[
+    int, str, CachedReply
+]  # In a snapshot: the expiry time, the key and the entry.
+type EncodedRow = tuple[int, str, msgspec.Raw]  # The same, with an encoded entry.
 
 _decode = msgspec.msgpack.Decoder(CachedReply).decode
 

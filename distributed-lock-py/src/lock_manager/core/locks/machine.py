@@ -90,7 +90,7 @@ MAX_EXPIRATIONS_PER_BATCH = 1_000
 MAX_EVICTIONS_PER_BATCH = 20_000
 _CLIENT_COMMANDS = (Acquire, Release, ReleaseAll, Keepalive, ForceRelease, Withdraw)
 _CachedCommand = Acquire | Release | Withdraw
-_Admission = str | CachedReply | Superseded | TooManyRequests  # See `LockMachine._admit`.
+type _Admission = str | CachedReply | Superseded | TooManyRequests  # See `LockMachine._admit`.
 
 
 class LockMachine:

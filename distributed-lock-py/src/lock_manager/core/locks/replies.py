@@ -188,7 +188,7 @@ class Superseded(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False)
     """The request had no effect, because its session has continued with a higher number."""
 
 
-Reply = (
+type Reply = (
     Acquired
     | LockBusy
     | TimedOut

@@ -224,7 +224,7 @@ class EntriesRejected(msgspec.Struct, frozen=True, tag=True):
     after: tuple[int, int]  # (term, index)
 
 
-Notification = (
+type Notification = (
     ElectionStarted
     | VoteDecided
     | VoteCounted

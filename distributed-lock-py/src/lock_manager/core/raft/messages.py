@@ -21,8 +21,8 @@ import msgspec
 
 # These bounds are checked during decoding. They are far below 2^63, so that arithmetic on the
 # values cannot overflow SQLite's integers.
-NodeId = Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
-Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]  # A term, index, size or time.
+type NodeId = Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
+type Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]  # A term, index, size or time.
 
 
 class EntryKind(IntEnum):
