@@ -76,7 +76,7 @@ def _format_ratio(rates: Sequence[float], baseline_rates: Sequence[float]) -> st
         return rate / baseline_rate if baseline_rate else math.inf
 
     ratio = divide(statistics.median(rates), statistics.median(baseline_rates))
-    ratios = list(map(divide, rates, baseline_rates))
+    ratios = list(map(divide, rates, baseline_rates, strict=True))
     return f"{ratio:.2f}" + (f" ({min(ratios):.2f}–{max(ratios):.2f})" if len(ratios) > 1 else "")
 
 

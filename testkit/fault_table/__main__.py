@@ -114,7 +114,7 @@ def format_routine_table(reports: Mapping[str, Report]) -> str:
 def _format_markdown(rows: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
-    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
+    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths, strict=True))} |" for row in rows)
 
 
 def execute_all(runs: Sequence[Run], jobs: int, directory: Path) -> dict[Run, Result]:

@@ -114,7 +114,7 @@ def form_deadlock() -> None:
         )
 
     explain("Three clients each take one lock. No client waits yet.")
-    replica.apply(0, *map(_acquire, ("ann", "bob", "cyd"), names))
+    replica.apply(0, *map(_acquire, ("ann", "bob", "cyd"), names, strict=False))
     show_state()
     for client_id, name in (("ann", "printer"), ("bob", "scanner")):
         step(f"{client_id} also requests '{name}' and has to wait. That adds an edge to the graph.")

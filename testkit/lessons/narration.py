@@ -40,7 +40,7 @@ def show_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None
     lines = [headers, *([str(cell) for cell in row] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(headers))]
     lines.insert(1, ["-" * width for width in widths])
-    show(*("  ".join(map(str.ljust, line, widths)) for line in lines))
+    show(*("  ".join(map(str.ljust, line, widths, strict=True)) for line in lines))
 
 
 @contextmanager

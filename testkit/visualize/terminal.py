@@ -24,7 +24,7 @@ def _format_table(recording: Recording, index: int, columns: Sequence[str]) -> l
         mark = " " if row == previous_rows.get(name) else "*"
         cells.append([f"{mark} {name}", *(_format_cell(row.get(column, "")) for column in columns)])
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return ["  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+    return ["  " + "  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in cells]
 
 
 def _format_frame(recording: Recording, index: int, columns: Sequence[str]) -> list[str]:

@@ -72,7 +72,9 @@ class Placement:
             for seed, _ in self._seeds
         ]
         # The comparisons of all pairs of members identify a ranking.
-        orders = list(zip(*(map(gt, a, b) for a, b in combinations(scores, 2)), strict=True))
+        orders = list(
+            zip(*(map(gt, a, b, strict=True) for a, b in combinations(scores, 2)), strict=True)
+        )
         examples = dict(zip(orders, keys, strict=True))
         accepted = {order for order, key in examples.items() if key_filter(key)}
         return [key for key, order in zip(keys, orders, strict=True) if order in accepted]

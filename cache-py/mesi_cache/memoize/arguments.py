@@ -184,7 +184,7 @@ def _array_text(values: Sequence[Any], expected: ExpectedTypes) -> str:
         ]
     else:
         expectations = [_expected_for_items(expected)] * len(values)
-    return f"[{','.join(map(canonical_text, values, expectations))}]"
+    return f"[{','.join(map(canonical_text, values, expectations, strict=False))}]"
 
 
 def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:

@@ -115,7 +115,7 @@ class CallKeys:
                 and not kwargs
                 and len(args) == len(self._expected_positional)
             ):
-                return f"[{','.join(map(canonical_text, args, self._expected_positional))}]"
+                return f"[{','.join(map(canonical_text, args, self._expected_positional, strict=True))}]"
             return self._bind_and_encode(args, kwargs, expectations)
         except (UnsupportedArgumentError, RecursionError) as e:
             raise TypeError(

@@ -31,7 +31,7 @@ def have_same_types(copy: Any, original: Any) -> bool:
             if type(key) in _SIMPLE_TYPES
         )
     if isinstance(original, list | tuple):
-        return len(copy) == len(original) and all(map(have_same_types, copy, original))
+        return len(copy) == len(original) and all(map(have_same_types, copy, original, strict=True))
     return True
 
 
@@ -47,7 +47,7 @@ def are_equivalent(copy: Any, original: Any) -> bool:
     if isinstance(original, datetime.datetime | datetime.time):
         return _is_same_time(copy, original)
     if isinstance(original, list | tuple | deque):
-        return len(copy) == len(original) and all(map(are_equivalent, copy, original))
+        return len(copy) == len(original) and all(map(are_equivalent, copy, original, strict=True))
     if isinstance(original, dict):
         return are_equivalent(list(copy), list(original)) and are_equivalent(
             list(copy.values()), list(original.values())

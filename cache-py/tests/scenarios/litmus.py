@@ -284,7 +284,7 @@ async def _run_once(
             await write(clients[(run_number + offset) % len(clients)], key, 0)
             if run_number % 2:  # Leave a copy on another node, which could become stale.
                 await read(clients[(run_number + offset + 1) % len(clients)], key)
-        await asyncio.gather(*map(run_thread, clients, test["threads"]))
+        await asyncio.gather(*map(run_thread, clients, test["threads"], strict=False))
         for key in keys:
             outcome[key] = await read(clients[run_number % len(clients)], key)
     except InconclusiveError:

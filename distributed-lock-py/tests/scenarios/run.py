@@ -202,7 +202,7 @@ class Player:
             raise ScenarioError(f"unknown step {json.dumps(step)}")
         name, *arguments = step
         perform, types = STEPS[name]
-        if len(arguments) != len(types) or not all(map(_has_type, arguments, types)):
+        if len(arguments) != len(types) or not all(map(_has_type, arguments, types, strict=True)):
             raise ScenarioError(f"wrong arguments in {json.dumps(step)}")
         perform(self, *arguments)
         self.cluster.check()

@@ -540,11 +540,11 @@ class SettledRuns(Struct, frozen=True, array_like=True):
 
     def overtaken_lsns(self) -> list[int]:
         """Return the tagged LSNs of `overtaken`."""
-        return list(map(tag_lsn, self.overtaken, self.tags))
+        return list(map(tag_lsn, self.overtaken, self.tags, strict=False))
 
     def unknown_lsns(self) -> list[int]:
         """Return the tagged LSNs of `unknown`."""
-        return list(map(tag_lsn, self.unknown, self.tags[len(self.overtaken) :]))
+        return list(map(tag_lsn, self.unknown, self.tags[len(self.overtaken) :], strict=False))
 
 
 ack_statuses_decoder: Final = msgspec.msgpack.Decoder(AckStatuses)

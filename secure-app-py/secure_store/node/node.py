@@ -289,7 +289,7 @@ class StoreNode:
         files.poll(settle=settle)
         self.authorizer.static_roles.update(files.tokens.value)
         contents = files.tokens.value, files.policies.value
-        if any(map(operator.is_not, contents, self._applied_files)):
+        if any(map(operator.is_not, contents, self._applied_files, strict=False)):
             self.view.set_base_roles(files.policies.value)
             self._revalidate_tokens()
             self.dashboard.on_rights_changed()

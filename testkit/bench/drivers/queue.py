@@ -37,7 +37,9 @@ async def _subscribe(client: Any, names: list[str]) -> AsyncIterator[list[asynci
                 inbox.put_nowait(message)
 
     async with asyncio.TaskGroup() as group:
-        consumers = [group.create_task(consumer) for consumer in map(receive, names, inboxes)]
+        consumers = [
+            group.create_task(consumer) for consumer in map(receive, names, inboxes, strict=True)
+        ]
         yield inboxes
         for consumer in consumers:
             consumer.cancel()

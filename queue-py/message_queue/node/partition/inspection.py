@@ -119,7 +119,7 @@ class Inspector:
             for part in slices
             for lsn, body in enumerate(part.bodies, part.first)
         )
-        texts = list(islice(map(self._render, messages, details), op.limit))
+        texts = list(islice(map(self._render, messages, details, strict=False), op.limit))
         return Response(200, b'{"messages":[%b]}' % b",".join(texts), messages=total - len(texts))
 
     def _select(self, op: Peek) -> list[Leased]:

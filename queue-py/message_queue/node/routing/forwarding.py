@@ -271,7 +271,7 @@ def _split_tags(op: Operation) -> tuple[Operation, tuple[int, ...]]:
 def _join_tags(op: Operation, tags: tuple[int, ...]) -> Operation:
     """Reverse `_split_tags`. An operation with the wrong number of tags is left unchanged."""
     if type(op) is Settle and len(tags) == len(op.lsns):
-        return replace(op, lsns=tuple(map(tag_lsn, op.lsns, tags)))
+        return replace(op, lsns=tuple(map(tag_lsn, op.lsns, tags, strict=True)))
     if type(op) is SettleRuns and len(tags) == len(op.runs):
         pairs = zip(op.runs, tags, strict=True)
         runs = [replace(run, first=tag_lsn(run.first, tag)) for run, tag in pairs]
