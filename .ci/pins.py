@@ -26,8 +26,9 @@ TOOL_DIRECTORIES = (".ci", "docs/site", "testkit", "testkit/bench")
 # a local version, so nothing can satisfy it. A URL would not do, because uv opens it despite the
 # marker.
 PYTHON_CHECK = (
-    f"# The next line installs nothing. It makes pip explain the need for Python {PYTHON_VERSION}.\n"
-    f"aiosignal==0+python.{PYTHON_VERSION}.or.newer.is.needed ; python_version < '{PYTHON_VERSION}'\n"
+    f"# The next line installs nothing. It makes pip explain the need for a newer Python.\n"
+    f"aiosignal==0+python.{PYTHON_VERSION}.or.newer.is.needed"
+    f" ; python_version < '{PYTHON_VERSION}'\n"
 )
 
 

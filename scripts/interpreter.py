@@ -6,9 +6,9 @@ This prints the interpreter's path. With `--json`, the path is an ASCII-only JSO
 Python and Windows PowerShell assume different code pages for a pipe. Messages go to stderr.
 `--check` prints nothing, and exits with 1 if the running interpreter is too old.
 
-If no interpreter fits, this installs a pinned uv into `.run/` with the available pip, unless a recent
-uv is installed already. If uv has no supported Python yet, it downloads one into its own directory,
-which `uv python dir` prints.
+If no interpreter fits, this installs a pinned uv into `.run/` with the available pip, unless a
+recent uv is installed already. If uv has no supported Python yet, it downloads one into its own
+directory, which `uv python dir` prints.
 
 If the variable PYTHON is set, no other interpreter is used. Nothing here needs root, or changes
 `PATH`, a shell profile or the Windows registry.

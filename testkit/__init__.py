@@ -20,7 +20,6 @@ Modules:
     rehearsal: Runs an application on all four services through the manuals' procedures and through
         faults.
     bench: Compares each service with its peer through their ordinary clients.
-    archives: Extracts the fixtures of stored formats.
     damage: Damages files.
     patches: Makes a function raise `OSError`, or a program use green threads.
     history: Records the clients' operations.

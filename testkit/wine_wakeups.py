@@ -9,24 +9,24 @@ still detect a wakeup that the project's own code has left out.
 """
 
 import asyncio
-from typing import Final
+import sys
+from typing import Any, Final
 
 WAKEUP_INTERVAL_S: Final = 1.0
-
-
-class _WakingPolicy(asyncio.DefaultEventLoopPolicy):
-    """A policy whose event loops always have a timer."""
-
-    def new_event_loop(self) -> asyncio.AbstractEventLoop:
-        loop = super().new_event_loop()
-        _schedule_wakeup(loop)
-        return loop
 
 
 def _schedule_wakeup(loop: asyncio.AbstractEventLoop) -> None:
     loop.call_later(WAKEUP_INTERVAL_S, _schedule_wakeup, loop)
 
 
-def pytest_configure() -> None:
-    """Install the policy for the test process. The processes that it starts keep the default."""
-    asyncio.set_event_loop_policy(_WakingPolicy())
+if sys.platform == "win32":
+
+    def pytest_configure() -> None:
+        """Give each real event loop of the test process a timer. Its children are not affected."""
+        initialize = asyncio.ProactorEventLoop.__init__
+
+        def initialize_with_timer(loop: asyncio.ProactorEventLoop, proactor: Any = None) -> None:
+            initialize(loop, proactor)
+            _schedule_wakeup(loop)
+
+        asyncio.ProactorEventLoop.__init__ = initialize_with_timer

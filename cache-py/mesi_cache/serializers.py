@@ -80,7 +80,7 @@ class PickleSerializer:
         Returns:
             The signature, followed by the pickle.
         """
-        payload = pickle.dumps(value, protocol=5)  # Every supported Python version can read it.
+        payload = pickle.dumps(value, protocol=5)  # Fixed, so that other Pythons can read it.
         return hmac.digest(self._keys[0], payload, "sha256") + payload
 
     def loads(self, data: bytes, /) -> Any:

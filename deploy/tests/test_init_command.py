@@ -73,7 +73,6 @@ async def test_cluster_is_secure_and_its_secret_can_be_replaced(service, tmp_pat
             )
             nodes.append(stack.enter_context(node))
         tls = ssl.create_default_context(cafile=root / "client/ca.crt")
-        tls.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
         urls = [f"https://{each.address}" for each in reservations]
         for node, url in zip(nodes, urls, strict=True):
             await node.wait_url(f"{url}/readyz", tls=tls)

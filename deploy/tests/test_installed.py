@@ -222,7 +222,6 @@ async def test_commands_trust_ca_from_tls_manual(
     installation.run("bash", "-ec", script, cwd=tmp_path)
     ca = tmp_path / "ca.crt"
     strict_context = ssl.create_default_context(cafile=ca)
-    strict_context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
     # For each service: its address flags, followed by the client commands to run. In the flags, {0}
     # is the HTTP address and {1} is the Raft address.
     scenarios = {

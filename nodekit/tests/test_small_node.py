@@ -40,7 +40,7 @@ def request_json(
             with urllib.request.urlopen(
                 f"http://127.0.0.1:{port}{path}", data, timeout=5
             ) as response:
-                result = json.load(response)
+                result = dict(json.load(response))
             if expected is None or result[expected[0]] == expected[1]:
                 return result
         except OSError:

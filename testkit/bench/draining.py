@@ -1,6 +1,7 @@
 """Turns in which one worker drains a backlog, which is produced outside the measured time."""
 
 import asyncio
+import inspect
 import math
 import time
 from collections.abc import Awaitable, Callable
@@ -61,7 +62,7 @@ def draining_target(
     async def run_turn(_callers: int, _seconds: float) -> list[Sample]:
         nonlocal rate
         start_s, turn = time.perf_counter(), Turn(count, job_s)
-        if asyncio.iscoroutinefunction(work):
+        if inspect.iscoroutinefunction(work):
             await work(turn)
         else:
             await asyncio.to_thread(work, turn)

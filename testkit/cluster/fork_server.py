@@ -53,8 +53,7 @@ def enter_network_namespace(descriptor: int) -> None:
     """Move this process into a network namespace. Changing the namespace requires root."""
     if os.path.samestat(os.fstat(descriptor), os.stat("/proc/self/ns/net")):
         return
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
-        raise OSError(ctypes.get_errno(), "cannot enter the node's network namespace")
+    os.setns(descriptor)
 
 
 def open_pidfd(pid: int) -> int:

@@ -5,7 +5,6 @@ namespaces are held only by file descriptors, threads and processes. The kernel 
 with its interfaces, routes and firewall rules, when the last of those is gone.
 """
 
-import ctypes
 import functools
 import os
 import shutil
@@ -16,7 +15,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
-CLONE_NEWNET: Final = 0x4000_0000
 CURRENT_NAMESPACE: Final = "/proc/thread-self/ns/net"
 # Debian installs ip and nft in /usr/sbin, which is not always on the PATH.
 _SEARCH_PATH: Final = os.pathsep.join((os.environ.get("PATH", ""), "/usr/sbin", "/sbin"))
@@ -41,7 +39,7 @@ class Namespace:
     def create(cls) -> Namespace:
         """Create an empty namespace without entering it."""
         with closing(cls.current()) as previous:
-            _call_libc("unshare", CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             try:
                 return cls.current()
             finally:
@@ -54,7 +52,7 @@ class Namespace:
 
     def enter(self) -> None:
         """Move the calling thread into this namespace."""
-        _call_libc("setns", self._descriptor, CLONE_NEWNET)
+        os.setns(self._descriptor, os.CLONE_NEWNET)
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -91,13 +89,6 @@ class Namespace:
     def close(self) -> None:
         """Release this handle."""
         os.close(self._descriptor)
-
-
-def _call_libc(function: str, *arguments: int) -> None:
-    """Call a function that the `os` module provides only from Python 3.12."""
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments) != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, f"{function}() failed: {os.strerror(code)}")
 
 
 @functools.cache

@@ -46,7 +46,7 @@ def install_routes(route_table: dict[tuple[str, int], tuple[str, int]]) -> None:
     original_start_connection = aiohappyeyeballs.start_connection
 
     async def start_connection(addr_infos: Any, **options: Any) -> Any:
-        redirected = []
+        redirected: list[Any] = []
         for *socket_parameters, (host, port, *ipv6_fields) in addr_infos:
             host, port = route_table.get((host, port), (host, port))
             redirected.append((*socket_parameters, (host, port, *ipv6_fields)))

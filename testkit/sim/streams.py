@@ -457,6 +457,12 @@ class Server(asyncio.AbstractServer):
         if self.is_serving():
             del self._loop.net.listening[self.address]
 
+    def close_clients(self) -> None:
+        """Fail, because the simulated server does not track its connections."""
+        raise RuntimeError("close each simulated connection through its transport")
+
+    abort_clients = close_clients
+
     async def wait_closed(self) -> None:
         """Yield to the event loop once, because closing takes effect immediately."""
         await asyncio.sleep(0)

@@ -153,7 +153,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         Garbage-collecting a coroutine runs its `finally` blocks, which must not happen when a
         process is killed.
         """
-        self.set_task_factory(self._create_retained_task)  # type: ignore[arg-type]  # Matches asyncio's call.
+        self.set_task_factory(self._create_retained_task)
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
@@ -184,7 +184,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def retain_tasks(self) -> None:
         """Keep references to all tasks, including those that bypassed the task factory.
 
-        aiohttp creates such tasks on Python 3.12 and later.
+        aiohttp creates such tasks.
         """
         retained = set(self._retained_tasks)
         self._retained_tasks += [task for task in asyncio.all_tasks(self) if task not in retained]

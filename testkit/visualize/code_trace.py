@@ -3,7 +3,7 @@
 The trace covers every function in a service's `core` package. `_rank()` defines which of a step's
 functions is shown first.
 
-The tracer uses `sys.settrace()`, because Python 3.11 has no `sys.monitoring`. It passes every event
+The tracer uses `sys.settrace()`, which affects only the current thread. It passes every event
 on to the trace function that it replaces, so coverage and debuggers keep working.
 """
 

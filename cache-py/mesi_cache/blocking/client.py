@@ -60,7 +60,10 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._socket_client = _SocketClient(*args, **kwargs)
         # The client on the background loop handles only the misses of memoized functions.
-        options = kwargs | {"urls": self._socket_client.shared_urls(), "capacity": 0}
+        options: dict[str, Any] = kwargs | {
+            "urls": self._socket_client.shared_urls(),
+            "capacity": 0,
+        }
         super().__init__(partial(client.CacheClient, **options))
         self._source = ResultSource(
             self._socket_client.find,

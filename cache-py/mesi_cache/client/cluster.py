@@ -31,7 +31,6 @@ from mesi_cache.vendor.nodekit.client.transport.transport import Transport
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
 RETRY_S = 0.1
 CANCEL_WINDOW_S = 300.0  # Half of the time for which the nodes remember a session's latest write.
-_ONCE = Safety.ONCE  # Looking up an enum member is slow in Python 3.11.
 _NO_NODE_RESPONDS = Row(definite=True, reason="no node is responding")
 _WRONG_KEY = Row(definite=False, reason="received the response for another key")
 
@@ -87,7 +86,7 @@ class Cluster:
         pause_s = 0.0
         while True:
             write_id, sent_at = session.next_id(), time.time()
-            request = Request("POST", f"{path}?write_id={write_id}", _ONCE, body)
+            request = Request("POST", f"{path}?write_id={write_id}", Safety.ONCE, body)
             request.is_cancelable = self.router.can_cancel
             row = await self._send_to_home(key, request, limits)
             if row.definite is not False:

@@ -32,7 +32,6 @@ APPLIED = "applied"  # The `status` of a write that was applied before it could 
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
 _BYPASS_PROXY_CACHES = encode_headers({"Cache-Control": "no-cache"})
-_READ = Safety.READ  # Looking up an enum member is slow in Python 3.11.
 _MISSING = Missing()
 
 
@@ -68,7 +67,7 @@ _decode_row = msgspec.json.Decoder(Row).decode
 def read_request(key: str) -> Request:
     """Return the request that reads `key`."""
     target = f"/read?key={key if _URL_SAFE_KEY.fullmatch(key) else quote(key, safe='')}"
-    return Request("GET", target, _READ, b"", _BYPASS_PROXY_CACHES)
+    return Request("GET", target, Safety.READ, b"", _BYPASS_PROXY_CACHES)
 
 
 def idempotent_request(path: str, body: bytes, idempotency_key: str) -> Request:

@@ -20,11 +20,11 @@ arguments, and so is the same instant with two UTC offsets, because a function c
 This text is part of the cache keys, so the format must not change.
 """
 
+import annotationlib
 import dataclasses
 import datetime
 import decimal
 import math
-import sys
 import types
 import typing
 import uuid
@@ -311,14 +311,9 @@ def _annotations(cls: Any) -> dict[str, Any]:
 
 def resolve_annotations(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the annotations of `function`, with Any for those that cannot be resolved."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        raw_annotations = annotationlib.get_annotations(
-            function, format=annotationlib.Format.FORWARDREF
-        )
-    else:
-        raw_annotations = getattr(function, "__annotations__", {})
+    raw_annotations = annotationlib.get_annotations(
+        function, format=annotationlib.Format.FORWARDREF
+    )
     resolved: dict[str, Any] = {}
     for name, annotation in raw_annotations.items():
         holder = types.SimpleNamespace(__annotations__={name: annotation})
@@ -347,7 +342,7 @@ def _expected_types_cached(annotation: Any) -> ExpectedTypes:
             break
         annotation = inner
     origin = typing.get_origin(annotation)
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         return _expected_for_union(typing.get_args(annotation))
     cls, item_types = origin or annotation, typing.get_args(annotation)
     if not isinstance(cls, type):

@@ -18,9 +18,9 @@ defaults filled in. `key=` replaces that text. Text longer than 200 bytes is rep
 BLAKE2 hash.
 """
 
+import annotationlib
 import gc
 import inspect
-import sys
 import types
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -115,7 +115,8 @@ class CallKeys:
                 and not kwargs
                 and len(args) == len(self._expected_positional)
             ):
-                return f"[{','.join(map(canonical_text, args, self._expected_positional, strict=True))}]"
+                texts = map(canonical_text, args, self._expected_positional, strict=True)
+                return f"[{','.join(texts)}]"
             return self._bind_and_encode(args, kwargs, expectations)
         except (UnsupportedArgumentError, RecursionError) as e:
             raise TypeError(
@@ -185,11 +186,7 @@ class CallKeys:
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature of `function`, even if its annotations name classes defined later."""
-    if sys.version_info >= (3, 14):  # By default, deferred annotations would be evaluated.
-        import annotationlib
-
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 def is_method(function: Callable[..., Any]) -> bool:

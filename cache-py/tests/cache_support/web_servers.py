@@ -72,7 +72,7 @@ async def serve(
         log_text = log_file.read_text("utf-8")
         print(log_text[:4000])
     expected_count = 0
-    if sys.version_info >= (3, 13) and variables.get("BACKEND") == "EmbeddedCache":
+    if variables.get("BACKEND") == "EmbeddedCache":
         # At exit, gevent cannot join the workers of the node's pools. See docs/fault-model.md.
         expected_count = log_text.count("Exception ignored on threading shutdown")
         assert expected_count == log_text.count("greenlet.error: Cannot switch to a different")

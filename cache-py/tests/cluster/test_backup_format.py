@@ -5,6 +5,7 @@
 key of the same name, and the other two nodes were killed too. nodeA thus has outdated values.
 """
 
+import shutil
 import sys
 import tarfile
 import time
@@ -13,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from cache_support.processes import MAIN, wait_for_backups
-from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -46,7 +46,7 @@ async def test_views_values_and_idempotency_keys_are_recovered(tmp_path: Path) -
             *flags,
         ]
 
-    extract_fixture(FIXTURE, tmp_path)
+    shutil.unpack_archive(FIXTURE, tmp_path)
     with tarfile.open(FIXTURE) as archive:
         age_s = time.time() - max(member.mtime for member in archive) - 60
     async with Cluster(argv, 3, root=tmp_path) as cluster:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from cache_support.processes import LEASE_MS, MAIN, until
-from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, NodeView, Reply
 
 pytestmark = pytest.mark.cluster
@@ -42,7 +41,7 @@ def moved_argv(view: NodeView) -> list[str]:
 
 async def test_first_release_data_works_after_nodes_move(tmp_path: Path) -> None:
     """Move all nodes at once, and then one more node on its own."""
-    extract_fixture(FIRST_FORMAT, tmp_path)
+    shutil.unpack_archive(FIRST_FORMAT, tmp_path)
     for node_index in range(3):
         shutil.move(tmp_path / f"node{'ABC'[node_index]}", tmp_path / f"node{node_index}")
     expected = json.loads((tmp_path / "told.json").read_text("utf-8"))["keys"]

@@ -4,6 +4,7 @@ Each fixture holds a single node that was killed. The node in `value_forms.tar.x
 `VALUES`, and the one in `memoized_results.tar.xz` had memoized `RESULTS` and a `City`.
 """
 
+import shutil
 import sys
 from datetime import date
 from pathlib import Path
@@ -13,7 +14,6 @@ import pytest
 
 from cache_support.processes import MAIN
 from mesi_cache import CacheClient
-from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, NodeView
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -36,13 +36,13 @@ def single_node(root: Path) -> Cluster:
 
 
 async def test_binary_values_and_long_keys_are_recovered(tmp_path: Path) -> None:
-    extract_fixture(FIXTURES / "value_forms.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "value_forms.tar.xz", tmp_path)
     async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
         assert await client.get_many(VALUES) == VALUES
 
 
 async def test_memoized_results_are_recovered(tmp_path: Path) -> None:
-    extract_fixture(FIXTURES / "memoized_results.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "memoized_results.tar.xz", tmp_path)
     async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
 
         async def compute(name: str):

@@ -11,6 +11,7 @@ import logging
 import math
 import signal
 import urllib.request
+from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -197,6 +198,10 @@ async def test_json_values_round_trip(tmp_path: Path) -> None:
 async def test_node_does_not_change_process_state(tmp_path: Path) -> None:
     unfrozen: list[object] = []
 
+    def default_loop_type() -> type:
+        with closing(asyncio.new_event_loop()) as loop:
+            return type(loop)
+
     def process_state() -> tuple[Any, ...]:
         return (
             [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)],
@@ -205,7 +210,7 @@ async def test_node_does_not_change_process_state(tmp_path: Path) -> None:
             logging.getLogger("aiohttp").level,
             gc.get_threshold(),
             any(tracked is unfrozen for tracked in gc.get_objects()),  # False after `gc.freeze`.
-            asyncio.get_event_loop_policy(),
+            default_loop_type(),
         )
 
     before = process_state()

@@ -116,8 +116,5 @@ threading.Thread(target=use_node).start()
 """
 
 
-@pytest.mark.skipif(
-    (3, 12) <= sys.version_info < (3, 12, 3), reason="this Python cannot start a thread that late"
-)
 def test_node_can_first_be_used_after_the_main_thread_has_ended(tmp_path: Path) -> None:
     run_program(NODE_AFTER_MAIN_THREAD, tmp_path, f"127.0.0.1:{free_ports(1)[0]}")

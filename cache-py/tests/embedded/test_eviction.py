@@ -1,6 +1,7 @@
 """The order of eviction under `--store_bytes`, with real nodes on virtual time (guarantee 9)."""
 
 import asyncio
+import shutil
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,6 @@ import pytest
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode
 from mesi_cache.node import eviction
-from testkit.archives import extract_fixture
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -94,7 +94,7 @@ def test_order_survives_a_handover(workers: Workers, tmp_path: Path) -> None:
 
 def test_stored_order_is_recovered(workers: Workers, tmp_path: Path) -> None:
     """The fixture is from a node that was killed while the `cart` keys were only in its log."""
-    extract_fixture(FIXTURE, tmp_path)
+    shutil.unpack_archive(FIXTURE, tmp_path)
     names = [*keys("view", 10), *keys("page", 10), *keys("cart", 10)]
     workers.clock_behind_s = -60
 

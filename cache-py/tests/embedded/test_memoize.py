@@ -10,7 +10,6 @@ import datetime as dt
 import functools
 import math
 import random
-import sys
 from collections.abc import AsyncIterator
 from decimal import Decimal
 from importlib.util import find_spec
@@ -461,7 +460,6 @@ async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
         assert reads > calls > 0  # Some reads must have been hits.
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="requires deferred annotations")
 async def test_annotations_may_name_later_classes(pair: list[CacheNode]) -> None:
     source = """
 @cache.memoize(prefix="later")

@@ -1,6 +1,7 @@
 """Tests of `OriginStore` with HTTP origins (external backing stores) that behave like real ones."""
 
 import json
+import shutil
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,6 @@ from mesi_cache.storage.origin.origin_address import is_same_origin
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.store import SaveBatch
-from testkit.archives import extract_fixture
 
 pytestmark = pytest.mark.full
 
@@ -68,7 +68,7 @@ def origin() -> WebOrigin:
 def file(tmp_path: Path, request: pytest.FixtureRequest) -> SqliteFile:
     """Open a new database, or the one in the archive that the test passes as a parameter."""
     if archive_name := getattr(request, "param", None):
-        extract_fixture(Path(__file__).parents[1] / "fixtures" / archive_name, tmp_path)
+        shutil.unpack_archive(Path(__file__).parents[1] / "fixtures" / archive_name, tmp_path)
     return SqliteFile(tmp_path / "memory.db", "me", "origin")
 
 

@@ -24,6 +24,7 @@ store the sum of their checksums. In `near_copies.tar.xz`, a client also held co
 
 import asyncio
 import json
+import shutil
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -46,7 +47,6 @@ from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.store import LoadResult
-from testkit.archives import extract_fixture
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 URLS = [f"http://127.0.0.1:{port}" for port in (21300, 21301, 21302)]
@@ -56,7 +56,7 @@ CLAIM_PREFIX = "\x00once\x00"
 
 @pytest.fixture(params=["first_format", "second_format"])
 def fixture_dir(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    extract_fixture(FIXTURES / f"{request.param}.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / f"{request.param}.tar.xz", tmp_path)
     return tmp_path
 
 
@@ -190,7 +190,7 @@ async def test_origin_metadata_is_recovered(
 
 
 async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
-    extract_fixture(FIXTURES / "third_format.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "third_format.tar.xz", tmp_path)
     snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
     origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
     origin.marker, origin.loss_window_ms = snapshot["mark"], float("inf")
@@ -204,7 +204,7 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["checksums", "checksum_total", "near_copies", "lifecycle"])
 async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, name: str) -> None:
-    extract_fixture(FIXTURES / f"{name}.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / f"{name}.tar.xz", tmp_path)
     expected = {f"k{n}": Record(b"2", 2) if n < 10 else Record(b"1", 1) for n in range(20)}
     for node in ("nodeA", "nodeB", "nodeC"):
         url, placement = _members(_config(tmp_path, node, URLS[0]))

@@ -530,7 +530,6 @@ async def test_async_generators_end_their_own_holds(async_client, name):
     await streams[2].aclose()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="requires eager tasks")
 async def test_eager_task_is_another_caller(async_client, name):
     lock = async_client.lock(name, reentrant=True, wait=0)
 

@@ -38,7 +38,6 @@ An ack:
 
 A single produce or ack takes two network hops, parallel syncs and four wakeups. Most of its CPU
 time is spent in hundreds of Python calls with cold caches, and the rest in the kernel. To reduce
-that cost, no request has its own asyncio task. Hot paths use `type(x) is` and module-level aliases
-for enum members, because in Python 3.11 a failing `isinstance` on a Struct, or a lookup such as
-`State.READY`, costs as much as three calls.
+that cost, no request has its own asyncio task. Hot paths use `type(x) is`, because a failing
+`isinstance` on a Struct costs more than a call.
 """

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import shutil
 import sys
 from itertools import count
 from pathlib import Path
@@ -13,7 +14,6 @@ import pytest
 
 from message_queue.core.placement.ring import partition_of
 from queue_support.nodes import MAIN, owner_of, queue_cluster
-from testkit.archives import extract_fixture
 from testkit.cluster import Cluster, HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -230,7 +230,7 @@ async def test_data_directory_with_pending_fifo_copies_opens(tmp_path: Path) -> 
 
     Their subscriber has a `max_length` of 1, so the second message is still in the topic's log.
     """
-    extract_fixture(FIXTURES / "format_publication_ids.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "format_publication_ids.tar.xz", tmp_path)
     async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
         for message_id in msgspec.json.decode((tmp_path / "ids.json").read_bytes()):
             [message] = await consume(client, "orders.fifo", "&wait_ms=10000")
@@ -240,7 +240,7 @@ async def test_data_directory_with_pending_fifo_copies_opens(tmp_path: Path) -> 
 
 async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None:
     """The fixture is one node after `fill` and SIGKILL. `ids.json` holds two of its IDs."""
-    extract_fixture(FIXTURES / "format_topics.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "format_topics.tar.xz", tmp_path)
     ids = msgspec.json.decode((tmp_path / "ids.json").read_bytes())
     async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
         repeat = await call(
@@ -255,7 +255,7 @@ async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None
 
 async def test_data_directory_with_body_filters_opens(tmp_path: Path) -> None:
     """The fixture is one node after SIGKILL, with a topic and two queues from the SNS API."""
-    extract_fixture(FIXTURES / "format_body_filters.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "format_body_filters.tar.xz", tmp_path)
     messages = [
         {"body": {"client": {"ip": "11.0.0.1"}}, "headers": {"file": "cat.png"}},
         {"body": {"client": {"ip": "10.0.0.1"}}, "headers": {"file": "cat.gif"}},
@@ -275,7 +275,7 @@ async def test_data_directory_with_deferred_matches_opens(tmp_path: Path) -> Non
 
     The full queue `odd` has a filter whose matches are deferred. The queue `deleted` was deleted.
     """
-    extract_fixture(FIXTURES / "format_deferred_matches.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / "format_deferred_matches.tar.xz", tmp_path)
     async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
         for number in (-1, 1, 3):
             [message] = await consume(client, "odd", "&wait_ms=10000")

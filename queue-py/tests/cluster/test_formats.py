@@ -15,6 +15,7 @@ log and the snapshot also store a node's clocks, so that downtime counts. That f
 or TTLs, because they would expire as it ages.
 """
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,6 @@ import pytest
 
 from queue_support.nodes import queue_cluster
 from queue_support.queue_store import recover
-from testkit.archives import extract_fixture
 from testkit.cluster import HttpClient, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -32,7 +32,7 @@ FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 @pytest.mark.parametrize("commit", ["fe99f0f", "17510b4"])
 async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str) -> None:
-    extract_fixture(FIXTURES / f"format_{commit}.tar.xz", tmp_path)
+    shutil.unpack_archive(FIXTURES / f"format_{commit}.tar.xz", tmp_path)
     for n in range(3):
         (tmp_path / f"node{n}").rename(tmp_path / f"data{n}")
     clock = recover(tmp_path / "data0" / "log").clock

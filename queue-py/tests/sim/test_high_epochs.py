@@ -1,5 +1,6 @@
 """Simulations of partitions that have had so many elections that their LSNs exceed 64 bits."""
 
+import shutil
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +22,6 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.node import QueueNode
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
-from testkit.archives import extract_fixture
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
@@ -110,7 +110,7 @@ def test_stored_positions_progress_and_notes_are_opened(tmp_path: Path) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         for machine in cluster.machines:
             machine.erase()
-        extract_fixture(FIXTURE, tmp_path)
+        shutil.unpack_archive(FIXTURE, tmp_path)
         await cluster.start_all()
         topic = await cluster.call(ShowTopic("orders"))
         assert [item["pending"] for item in topic["subscriptions"]] == [0, 2, 0]

@@ -198,7 +198,7 @@ class Trust:
                     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
                     context.load_verify_locations(cadata=b"".join(certificates))
             elif self._ca_path is not None:
-                # Accept a node's own certificate as the CA, as Python 3.13 does by default.
+                # Accept a node's own certificate as the CA, as the default context does.
                 context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
                 load_trusted(context, self._ca_path)
             else:

@@ -27,14 +27,13 @@ from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
 from secure_store.vendor.nodekit.system.files import write_durably
 from store_support.cluster import http_get, http_request, make_pair, run_command
 from store_support.simulated_pair import SimulatedPair, simulated
-from testkit.archives import extract_fixture
 
 pytestmark = pytest.mark.cluster
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 
 def unpack(name: str, directory: Path) -> None:
-    extract_fixture(FIXTURES / name, directory)
+    shutil.unpack_archive(FIXTURES / name, directory)
 
 
 async def test_pair_runs_on_first_format(tmp_path: Path) -> None:

@@ -176,7 +176,7 @@ class BaseClient[L](ABC):
             * The next job of a pool. A loop counts as a pool unless it calls the function by name,
               or lists it as in `for step in (begin, work)`.
             * Code that receives an exit stack from `pop_all()`, except in an `__enter__` method.
-            * Another greenlet or task. Before Python 3.12, `asyncio.wait_for` starts a task.
+            * Another greenlet or task.
 
             If a reentrant request cannot share a hold of its own thread or task, the client
             immediately logs a warning that recommends `owner=`. The request then waits like any

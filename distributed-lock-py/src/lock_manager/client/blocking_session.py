@@ -215,7 +215,7 @@ class BlockingSession:
     def _call_in_background(self, function: Callable[..., object], *args: Any) -> None:
         try:
             background = shared_loop()
-        except RuntimeError as error:  # Python 3.12 and later start no threads during shutdown.
+        except RuntimeError as error:  # Python starts no threads during shutdown.
             log.warning("leases cannot be renewed: %s", error)
             return
         self._uses_background = True

@@ -126,7 +126,7 @@ class Lock(LookupTarget, AsyncOnly):
       that the client never finds it running.
     * The lock decorates a generator, including one under `asynccontextmanager`. The generator's
       next step raises `LeaseLost`.
-    * Another task has entered the block, as `asyncio.wait_for` does before Python 3.12.
+    * Another task has entered the block.
     """
 
     def __init__(

@@ -76,8 +76,6 @@ class State(IntEnum):
     """The message is not held. Lists that still refer to its entry skip it."""
 
 
-# These aliases exist for speed. In Python 3.11, looking up an enum member on its class costs as
-# much as three calls.
 BEHIND, DELAYED, READY, LEASED, SETTLING, GONE = State
 
 TRANSITIONS: dict[State, frozenset[State]] = {

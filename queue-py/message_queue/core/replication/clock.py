@@ -22,7 +22,7 @@ from message_queue.core.messages import ClockRecord
 
 MAX_STEP_MS = 500
 COARSEST_TICK_MS = 16
-"""The resolution of the monotonic clock on Windows before Python 3.13."""
+"""The resolution of the monotonic clock on a machine without a high-resolution timer."""
 MIN_JUMP_MS = 20
 """Smaller jumps are not reported, because a few milliseconds do not affect leases."""
 MIN_VALID_WALL_MS = 1_600_000_000_000

@@ -7,6 +7,7 @@ single node that has salvaged 92 of its 100 messages.
 """
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -17,14 +18,13 @@ from message_queue.storage.ring_file import read_ring
 from message_queue.storage.segments import segment_path
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
 from queue_support.queue_store import recover
-from testkit.archives import extract_fixture
 
 FIXTURE = Path(__file__).parents[2] / "fixtures" / "format_log_extent.tar.xz"
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    extract_fixture(FIXTURE, tmp_path)
+    shutil.unpack_archive(FIXTURE, tmp_path)
     return tmp_path / "data0"
 
 
@@ -36,7 +36,7 @@ def test_stored_directory_opens_whole(directory: Path) -> None:
 
 
 def test_salvaged_directory_opens_with_its_loss(tmp_path: Path) -> None:
-    extract_fixture(FIXTURE.with_name("format_salvaged_log.tar.xz"), tmp_path)
+    shutil.unpack_archive(FIXTURE.with_name("format_salvaged_log.tar.xz"), tmp_path)
     recovered = recover(tmp_path / "data0" / "log")
     assert (recovered.index.count(), recovered.withdrawn) == (92, [])
     assert all(state.is_complete for state in recovered.states.values())
@@ -65,7 +65,7 @@ def test_only_bytes_beyond_the_extent_count_as_a_torn_write(directory: Path) -> 
 
 @pytest.mark.parametrize(("source", "target"), [(2, 1), (2, 3), (2, 2)])
 def test_content_of_another_segment_is_damage(tmp_path: Path, source: int, target: int) -> None:
-    extract_fixture(FIXTURE.with_name("format_segment_crcs.tar.xz"), tmp_path)
+    shutil.unpack_archive(FIXTURE.with_name("format_segment_crcs.tar.xz"), tmp_path)
     log_directory = tmp_path / "data0" / "log"
     content = segment_path(log_directory, source).read_bytes()
     segment_path(log_directory, target).write_bytes(content)

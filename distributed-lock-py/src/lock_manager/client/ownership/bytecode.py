@@ -18,7 +18,7 @@ NEWEST_PYTHON = (3, 15)
 
 # The instructions that follow the one which has created an awaitable or an iterator.
 _SEND_SEQUENCE = ("SEND", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "PUSH_NULL", "EXTENDED_ARG")
-_YIELD_FROM = ("GET_YIELD_FROM_ITER", "GET_ITER")  # Python 3.15 uses the second.
+_YIELD_FROM = ("GET_YIELD_FROM_ITER", "GET_ITER")  # The tests under Wine run on Python 3.14.
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +90,7 @@ def _operands(step: dis.Instruction) -> list[str]:
 class _FlowGraph:
     """The instructions of a function, and the ways in which control passes between them."""
 
-    _FINAL = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
+    _FINAL = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE")
     _UNCONDITIONAL = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 
     def __init__(self, code: CodeType) -> None:
@@ -127,11 +127,7 @@ class _FlowGraph:
         if step.opcode in dis.hasjrel and step.opname != "END_ASYNC_FOR":
             yield self.index_at(step.argval), depth + effect(jump=True)
         if step.opname not in self._UNCONDITIONAL:
-            # Before Python 3.13, the effect omits the value with which a generator is started.
-            yield (
-                index + 1,
-                depth + (1 if step.opname == "RETURN_GENERATOR" else effect(jump=False)),
-            )
+            yield index + 1, depth + effect(jump=False)
 
 
 @lru_cache(maxsize=1024)

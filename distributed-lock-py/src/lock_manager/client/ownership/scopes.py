@@ -106,7 +106,7 @@ class _Call:
         frame = self.frame
         if frame is None:
             return self.is_pinned
-        if self.code.co_flags & _RESUMABLE_FLAGS and hasattr(frame, "f_generator"):  # Python 3.14
+        if self.code.co_flags & _RESUMABLE_FLAGS:
             return frame.f_generator is None
         # CPython starts to track a frame when its call ends and it takes over the variables.
         return gc.is_tracked(frame)

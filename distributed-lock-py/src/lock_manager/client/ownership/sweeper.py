@@ -48,7 +48,7 @@ class _Sweeper:
         try:
             # The application's finalizers may block, which must not delay the renewals.
             start_native_thread(function, "lock garbage collection")
-        except RuntimeError as error:  # Python 3.12 and later start no threads during shutdown.
+        except RuntimeError as error:  # Python starts no threads during shutdown.
             log.debug("cannot collect abandoned generators: %s", error)
 
     def _collect(self) -> None:
