@@ -3,6 +3,7 @@
 import inspect
 import pydoc
 import re
+import typing
 from importlib import import_module
 
 import pytest
@@ -94,6 +95,16 @@ def test_help_describes_every_public_member(name: str) -> None:
         if not inspect.getdoc(member.object)
     ]
     assert undocumented == []
+
+
+@pytest.mark.parametrize("name", CLIENTS + BLOCKING_CLIENTS)
+def test_annotations_of_public_methods_resolve(name: str) -> None:
+    """`inspect.signature` evaluates annotations, so it fails on a name that only mypy imports."""
+    methods = inspect.getmembers(pydoc.locate(name), inspect.isfunction)
+    public = [method for key, method in methods if key == "__init__" or not key.startswith("_")]
+    assert len(public) > 1
+    for method in public:
+        assert typing.get_type_hints(method).keys() >= {"return"}, method
 
 
 def test_help_lists_internal_methods_last() -> None:

@@ -8,6 +8,7 @@ To record a release, run this file with the release's packages on PYTHONPATH:
 import inspect
 import json
 import re
+from annotationlib import Format, get_annotations
 from importlib import import_module
 
 # Public modules, with the names that users import from them. None stands for `__all__`.
@@ -53,7 +54,7 @@ def parameters(function):
     if not inspect.isroutine(function):
         return []
     try:
-        signature = inspect.signature(function)
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     except ValueError:  # Some built-in functions have no signature.
         return []
     # Callers cannot use the names of *args and **kwargs, so only the stars are recorded.
@@ -67,7 +68,7 @@ def members(cls):
     for base in reversed(cls.__mro__):
         if not base.__module__.startswith(PROJECT):
             continue
-        names = {*vars(base), *vars(base).get("__annotations__", ())}
+        names = {*vars(base), *get_annotations(base, format=Format.FORWARDREF)}
         if inspect.isfunction(vars(base).get("__init__")) and "__dataclass_fields__" not in names:
             names.update(re.findall(r"self\.(\w+)(?:: [^=]+)? =", inspect.getsource(base.__init__)))
         for name in names:

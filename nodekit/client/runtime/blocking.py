@@ -29,6 +29,7 @@ import os
 import sys
 import threading
 import weakref
+from annotationlib import Format, get_annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar, copy_context
@@ -235,7 +236,7 @@ def signature_of[**P](
 def _describe_as_generator[T](wrapper: T, function: Callable[..., object]) -> T:
     """Make `help` show a plain generator or iterator as the result of a wrapped method."""
     signature = inspect.signature(function)
-    result = str(signature.return_annotation).removeprefix("Async")
+    result = get_annotations(function, format=Format.STRING)["return"].removeprefix("Async")
     vars(wrapper)["__signature__"] = signature.replace(return_annotation=result)
     return wrapper
 
