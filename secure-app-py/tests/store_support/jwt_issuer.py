@@ -44,6 +44,11 @@ class Signer:
     private_key: Any
 
     @property
+    def key(self) -> jwt.Key:
+        """The private key, bound to the algorithm."""
+        return jwt.Key.load(self.private_key, self.algorithm)
+
+    @property
     def pem(self) -> str:
         """The public key in PEM format."""
         key_format = serialization.PublicFormat.SubjectPublicKeyInfo
@@ -62,7 +67,7 @@ class Signer:
         claims = {"aud": AUDIENCE, "sub": SUBJECT, "exp": int(time.time()) + 3600, **claims}
         payload = json.dumps(_without_none(claims)).encode()
         header = _without_none({"kid": self.key_id, **(header or {})})
-        return jwt.PyJWS().encode(payload, self.private_key, self.algorithm, header)
+        return jwt.PyJWS().encode(payload, self.key, headers=header)
 
 
 def _without_none(fields: dict[str, Any]) -> dict[str, Any]:

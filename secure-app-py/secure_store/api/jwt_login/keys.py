@@ -43,9 +43,9 @@ class _JwkUsage(msgspec.Struct, frozen=True):
 
 
 @lru_cache(maxsize=1024)
-def load(key: PublicKey) -> Any:
-    """Return a key in the form that PyJWT needs. Parsing it takes longer than using it."""
-    return serialization.load_pem_public_key(key.pem.encode())
+def load(key: PublicKey, algorithm: str) -> jwt.Key:
+    """Bind a key to one of its algorithms for PyJWT. Parsing it takes longer than using it."""
+    return jwt.Key.load(key.pem, algorithm)
 
 
 def from_pem(text: str) -> PublicKey:

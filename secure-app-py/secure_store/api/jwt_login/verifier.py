@@ -17,7 +17,7 @@ import jwt
 import msgspec
 
 from secure_store.api.jwt_login.entries import KeySet, RoleSettings
-from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS, PublicKey, load
+from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS, load
 from secure_store.core.access.claims import find_claim, find_mismatch
 
 MAX_JWT_CHARACTERS = 16 * 1024
@@ -62,7 +62,7 @@ class SignedJwt:
     """A JWT with a valid signature, whose claims have not been checked yet."""
 
     text: str = field(repr=False)
-    key: PublicKey
+    key: jwt.Key
     subject: str
     payload: str = field(repr=False)  # The claims as JSON text.
 
@@ -76,7 +76,7 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
         header = jwt.get_unverified_header(text.partition(".")[0] + "..")
         for key in _candidate_keys(header, key_set, algorithms):
             with suppress(jwt.InvalidSignatureError):  # Try the next key.
-                payload = jwt.PyJWS(key.algorithms).decode(text, load(key), key.algorithms).decode()
+                payload = jwt.PyJWS([key.algorithm_name]).decode(text, key).decode()
                 subject = msgspec.json.decode(payload, type=_StandardClaims).sub
                 return SignedJwt(text, key, subject, payload)
     except jwt.PyJWTError, msgspec.DecodeError, UnicodeError, RecursionError:
@@ -86,17 +86,18 @@ def check_signature(text: str, key_set: KeySet, algorithms: tuple[str, ...]) -> 
 
 def _candidate_keys(
     header: dict[str, Any], key_set: KeySet, algorithms: tuple[str, ...]
-) -> list[PublicKey]:
+) -> list[jwt.Key]:
     algorithm, key_id, algorithms = header.get("alg"), header.get("kid"), algorithms or ALGORITHMS
     if algorithm not in algorithms:
         raise JwtRejectedError(f"the signature algorithm must be one of {', '.join(algorithms)}")
     if str(header.get("typ", "jwt")).lower().removeprefix("application/") not in _LOGIN_TYPES:
         raise JwtRejectedError('the header "typ" marks the JWT for another purpose')
-    return [
+    candidates = [
         key
         for key in key_set.keys
         if algorithm in key.algorithms and (not key_id or key.key_id in ("", key_id))
-    ][:MAX_TRIED_KEYS]
+    ]
+    return [load(key, algorithm) for key in candidates[:MAX_TRIED_KEYS]]
 
 
 def check_claims(signed: SignedJwt, issuer: str, settings: RoleSettings) -> dict[str, Any]:
@@ -108,8 +109,7 @@ def check_claims(signed: SignedJwt, issuer: str, settings: RoleSettings) -> dict
     try:
         claims = jwt.decode(
             signed.text,
-            load(signed.key),
-            signed.key.algorithms,
+            signed.key,
             options={"require": ["exp", "aud"]},
             audience=settings.audiences,
             issuer=issuer or None,

@@ -105,7 +105,7 @@ def test_jwt_that_fails_one_check_is_rejected(change, reason):
 def test_claims_must_be_valid_utf8():
     payload = b'{"groups": ["\xed\xa0\x80"]}'
     with pytest.raises(JwtRejectedError, match="malformed"):
-        verify(jwt.PyJWS().encode(payload, signer().private_key, "ES256"))
+        verify(jwt.PyJWS().encode(payload, signer().key))
 
 
 def test_leeway_tolerates_clock_skew():
