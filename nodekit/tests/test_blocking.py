@@ -170,6 +170,7 @@ def test_call_from_background_loop_is_rejected(client: BlockingClient) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         client = BlockingClient("Ann", port=server.getsockname()[1])
@@ -199,6 +200,7 @@ def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_child_forked_inside_block_and_loop_leaves_both_without_error(
     client: BlockingClient,
 ) -> None:

@@ -284,6 +284,7 @@ def test_web_server_is_not_mistaken_for_a_node(connect):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_uses_its_own_connection(monkeypatch):
     tolerate_stalls(monkeypatch)
     with scripted(RESPONSE, RESPONSE, RESPONSE) as server:

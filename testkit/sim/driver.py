@@ -15,6 +15,7 @@ import os
 import sys
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
@@ -278,7 +279,10 @@ def run_many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) 
     with ProcessPoolExecutor(
         workers, mp_context=get_context("fork"), initializer=_init_worker, initargs=(scenario,)
     ) as pool:
-        futures = [pool.submit(_run_chunk, chunk) for chunk in chunks]
+        with warnings.catch_warnings():
+            # A test process has other threads, but a simulation shares no lock with them.
+            warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+            futures = [pool.submit(_run_chunk, chunk) for chunk in chunks]
         for future in futures:
             result = future.result()
             if isinstance(result, SimFailure):

@@ -20,7 +20,7 @@ import math
 import random
 import selectors
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
@@ -250,6 +250,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if current_process() is not None or options.get("context") is not None:
             self._retained_tasks.append(task)
         return task
+
+    def _asyncgen_finalizer_hook(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Close an abandoned generator, unless its process is killed or the run ends first.
+
+        asyncio calls `aclose()` immediately, and warns if the result is then never awaited.
+        """
+        self._internals["_asyncgens"].discard(generator)
+        if not self.is_closed():
+            self.call_soon_threadsafe(lambda: self.create_task(generator.aclose()))
 
     @property
     def _internals(self) -> dict[str, Any]:

@@ -114,6 +114,7 @@ async def test_calls_fail_before_start_and_after_stop(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires os.fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> None:
     ports = free_ports(2)
     cache = CacheNode(addr=f"127.0.0.1:{ports[0]}", data_dir=tmp_path / "a", lease_ms=100)

@@ -105,6 +105,7 @@ async def _check_forced_release(cluster: LockCluster, ann: LockClient) -> None:
     await asyncio.sleep(0)  # This would raise if the task were still canceled.
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
     """Check that one client works from several event loops and in a forked child."""
     client = LockClient(cluster.urls)

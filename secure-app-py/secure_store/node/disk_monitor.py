@@ -13,7 +13,7 @@ The background scan reads about 1,000 rows per second, and pauses for 60 s betwe
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from functools import partial
 
 from secure_store.config import Config, ConfigError
@@ -221,7 +221,7 @@ class DiskMonitor:
         """Verify all stored rows slowly and repeatedly, until canceled."""
         await self._scans.run(partial(self._scan, keyring, row_index), ConfigError)
 
-    async def _scan(self, keyring: Keyring, row_index: RowIndex | None) -> AsyncIterator[float]:
+    async def _scan(self, keyring: Keyring, row_index: RowIndex | None) -> AsyncGenerator[float]:
         scan, previous_damage = Scan(self._path, keyring, row_index), self.damage
         await asyncio.to_thread(scan.run_batch)
         while not scan.is_finished:

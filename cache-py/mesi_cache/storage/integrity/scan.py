@@ -8,7 +8,7 @@ The scan reads up to 250 rows per second, and pauses for 30 s after each pass.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
 
 from mesi_cache.storage.database.file_store import FileStore
@@ -30,7 +30,7 @@ VERIFIED_ROWS_PER_S = 10_000
 async def scan_forever(memory: MainMemory) -> None:
     """Verify the files again and again. The store records the damage that a read finds."""
 
-    async def run_pass() -> AsyncIterator[float]:
+    async def run_pass() -> AsyncGenerator[float]:
         await memory.repair_small_files()
         if isinstance(memory.store, FileStore) and not memory.store.damage:
             async for _ in scan_database(memory.store, PAGE_ROWS):

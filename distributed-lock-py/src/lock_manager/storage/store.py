@@ -15,7 +15,7 @@ import asyncio
 import logging
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
@@ -324,7 +324,7 @@ class Store:
         """The number of completed passes of the scan."""
         return self._scan.pass_count
 
-    async def _run_scan_pass(self) -> AsyncIterator[float]:
+    async def _run_scan_pass(self) -> AsyncGenerator[float]:
         while True:
             self._scan_result = self._loop.create_future()
             self._send_to_thread(_Task.SCAN)

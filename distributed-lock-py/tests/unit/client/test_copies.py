@@ -24,6 +24,7 @@ URL = "http://127.0.0.1:1"
     "fork" not in multiprocessing.get_all_start_methods(), reason="fork is not available"
 )
 @pytest.mark.parametrize("client_class", [LockClient, blocking.LockClient])
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_gets_new_client_id(client_class: Any) -> None:
     clients = [client_class([URL]), client_class([URL], client_id="ann")]
     parent_ids = [client.client_id for client in clients]
