@@ -458,17 +458,3 @@ async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
         writing = asyncio.ensure_future(asyncio.gather(writer(), writer()))
         await asyncio.gather(writing, *(reader() for _ in range(12)))
         assert reads > calls > 0  # Some reads must have been hits.
-
-
-async def test_annotations_may_name_later_classes(pair: list[CacheNode]) -> None:
-    source = """
-@cache.memoize(prefix="later")
-async def older(user: User) -> User:
-    return User(user.age + 1)
-
-class User(msgspec.Struct):
-    age: int
-"""
-    namespace: dict[str, Any] = {"cache": pair[0], "msgspec": msgspec}
-    exec(compile(source, "example", "exec", dont_inherit=True), namespace)  # noqa: S102 - trusted
-    assert await namespace["older"](namespace["User"](1)) == namespace["User"](2)

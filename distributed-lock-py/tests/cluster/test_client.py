@@ -28,6 +28,7 @@ async def holders(cluster: LockCluster, name: str) -> list[str]:
     return [holder["client_id"] for holder in reply.json["holders"]]
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_client_against_real_cluster(tmp_path: Path) -> None:
     async with (
         make_cluster(tmp_path) as cluster,
@@ -105,7 +106,6 @@ async def _check_forced_release(cluster: LockCluster, ann: LockClient) -> None:
     await asyncio.sleep(0)  # This would raise if the task were still canceled.
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
     """Check that one client works from several event loops and in a forked child."""
     client = LockClient(cluster.urls)

@@ -22,6 +22,7 @@ from lock_manager.vendor.nodekit.client.messages import (
     Safety,
     build_target,
 )
+from lock_manager.vendor.nodekit.client.review import Verdict
 from lock_manager.vendor.nodekit.client.settings import Settings
 from lock_manager.vendor.nodekit.client.transport.transport import Transport
 
@@ -64,7 +65,7 @@ class Cluster(NodeGroup):
         super().__init__(settings, transport, discover or self.start_discovery)
         self.has_responded = False
 
-    def review(self, response: Response) -> review.Verdict:
+    def review(self, response: Response) -> Verdict:
         """Accept only a lock node's final decision. Gateways also return JSON errors."""
         verdict = super().review(response)
         if verdict is not None:
