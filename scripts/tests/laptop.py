@@ -1,7 +1,7 @@
 """A student's machine that has only an old Python, and a loopback server for uv's download.
 
-The Pythons are pyenv's, and uv is the real one. The download is an archive of a real interpreter,
-but not one of the builds that uv normally fetches.
+The old Pythons are pyenv's, and uv is the real one. The download is an archive of the interpreter
+that runs the tests, and not one of the builds that uv normally fetches.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from interpreter import DOWNLOADED_PYTHON, UV_VERSION
+from interpreter import UV_VERSION
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 _UNUSED_LIBRARIES = {"__pycache__", "idlelib", "site-packages", "test", "tests", "tkinter"}
@@ -62,16 +62,15 @@ def write_wheel(directory: Path, name: str, version: str, files: dict[str, bytes
 def _write_python_archive(directory: Path, url: str) -> None:
     """Pack a Python of this test run's version, and list it in the format of uv's catalog."""
     minor = sys.version_info.minor
-    if minor > DOWNLOADED_PYTHON[1]:
-        pytest.skip(f"the scripts would not download Python 3.{minor}")
-    prefix = find_pyenv_python(minor).parents[1]
+    prefix = Path(sys.base_prefix)
+    libraries = [path.relative_to(prefix) for path in prefix.glob("lib/*.so*")]
 
     def select(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
         name = Path(entry.name).name
         return None if name in _UNUSED_LIBRARIES or name.startswith("config-") else entry
 
     with tarfile.open(directory / "python.tar.gz", "w:gz", compresslevel=0) as archive:
-        for path in (f"bin/python3.{minor}", "bin/python3", f"lib/python3.{minor}"):
+        for path in (f"bin/python3.{minor}", "bin/python3", f"lib/python3.{minor}", *libraries):
             archive.add(prefix / path, f"python/{path}", filter=select)
     download = {
         "name": "cpython",
@@ -80,7 +79,7 @@ def _write_python_archive(directory: Path, url: str) -> None:
         "prerelease": "",
         "variant": None,
         "arch": {"family": platform.machine(), "variant": None},
-        **dict(zip(("major", "minor", "patch"), map(int, prefix.name.split(".")), strict=True)),
+        **dict(zip(("major", "minor", "patch"), sys.version_info[:3], strict=True)),
         "url": f"{url}/python.tar.gz",
         "sha256": hashlib.sha256((directory / "python.tar.gz").read_bytes()).hexdigest(),
     }

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from nodekit import PYTHON_VERSION
 from scripts.tests.laptop import find_pyenv_python
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,25 +67,35 @@ def test_missing_dependency_is_reported_with_the_install_command(
     assert Path(message.partition("pip install -r ")[2].strip('"')).is_file()
 
 
-@pytest.mark.parametrize("minor", [8, 9, 10])
+@pytest.mark.parametrize("minor", [8, 11, 13])
 @pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
 def test_old_python_is_reported(directory: str, package_name: str, module: str, minor: int) -> None:
     message = _failure_message(find_pyenv_python(minor), ROOT / directory / "main.py")
-    assert "Python 3.11 or newer" in message
+    assert f"Python {PYTHON_VERSION} or newer" in message
     assert "python.org/downloads" in message
     assert Path(message.partition("--with-requirements ")[2].strip('"')).is_file()
+
+
+@pytest.mark.parametrize("minor", [8, 13])
+@pytest.mark.parametrize(
+    ("directory", "module"), [*(entry[:2] for entry in ENTRY_POINTS), (".", "testkit.bench")]
+)
+def test_module_reports_old_python(monkeypatch, directory: str, module: str, minor: int) -> None:
+    monkeypatch.chdir(ROOT / directory)
+    message = _failure_message(find_pyenv_python(minor), "-m", module)
+    assert f"Python {PYTHON_VERSION} or newer" in message
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("directory", "minor"),
-    [("distributed-lock-py", 8), ("queue-py", 9), ("cache-py", 10), ("secure-app-py", 10)],
+    [("distributed-lock-py", 8), ("queue-py", 11), ("cache-py", 12), ("secure-app-py", 13)],
 )
 def test_pip_reports_old_python_as_the_manual_quotes(directory: str, minor: int) -> None:
     pip = [find_pyenv_python(minor), "-m", "pip", "install", "--no-index"]
     pip += ["-r", ROOT / directory / "requirements.txt"]
     message = subprocess.run(pip, capture_output=True, text=True).stderr.splitlines()[-1]
-    assert "python.3.11.or.newer.is.needed" in message
+    assert f"python.{PYTHON_VERSION}.or.newer.is.needed" in message
     assert message.removeprefix("ERROR: ") in (ROOT / "deploy/runbook.md").read_text("utf-8")
 
 

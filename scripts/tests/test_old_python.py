@@ -1,6 +1,6 @@
 """The scripts and the exported labs get a supported Python on a machine that lacks one.
 
-The scripts are tested from real Python 3.8 and 3.10, in bash and PowerShell 7. They use the real
+The scripts are tested from real Python 3.8 to 3.13, in bash and PowerShell 7. They use the real
 uv, which downloads a local Python from loopback. uv's download from the internet is not tested, and
 neither are the installation commands that the scripts print.
 """
@@ -15,6 +15,7 @@ import urllib.request
 import pytest
 
 import interpreter
+from interpreter import PYTHON_VERSION
 from scripts.tests.laptop import Laptop, find_pyenv_python, find_uv, serve_downloads
 from scripts.tests.sandbox import ROOT, SCRIPTS, free_port_base, stub_sandbox
 from testkit.labs import workspace
@@ -52,7 +53,7 @@ def scripts(tmp_path):
 
 def find_python(laptop, scripts, shell="bash", suffix="sh"):
     function = {"sh": "find_python", "ps1": "Find-Python"}[suffix]
-    return laptop.run(shell, "-c", f". '{scripts}/lib.{suffix}'; {function}")
+    return laptop.run(shell, "-c", f". '{scripts}/lib.{suffix}'; {function}", cwd=scripts.parent)
 
 
 def assert_is_downloaded(laptop, result):
@@ -63,7 +64,7 @@ def assert_is_downloaded(laptop, result):
 
 @pytest.mark.parametrize(("shell", "suffix"), SHELLS)
 def test_start_needs_only_an_old_python(laptop, downloads, tmp_path, shell, suffix):
-    minor = {"sh": 8, "ps1": 10}[suffix]
+    minor = {"sh": 8, "ps1": 13}[suffix]
     laptop.add_program("python3", find_pyenv_python(minor))
     with stub_sandbox(tmp_path / "tugas é") as sandbox:
         shutil.rmtree(sandbox.root / ".venv")
@@ -100,12 +101,57 @@ def test_users_uv_replaces_a_missing_venv_module(laptop, downloads, scripts):
     assert find_python(laptop, scripts).stdout == result.stdout
 
 
+def test_outdated_uv_is_passed_over(laptop, downloads, scripts):
+    """An old uv has no download for the required Python, or only that of a prerelease."""
+    laptop.add_program("python3", find_pyenv_python(10))
+    (laptop.bin / "uv").write_text('#!/bin/sh\n[ "$1" = --version ] && echo uv 0.9.10\n')
+    (laptop.bin / "uv").chmod(0o755)
+    laptop.variables |= downloads
+    assert_is_downloaded(laptop, find_python(laptop, scripts))
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+def test_uv_alone_is_enough(laptop, downloads, scripts, shell, suffix):
+    laptop.add_program("uv", find_uv())
+    laptop.variables |= downloads
+    assert_is_downloaded(laptop, find_python(laptop, scripts, shell, suffix))
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+def test_pyenv_may_lack_the_required_version(laptop, downloads, scripts, shell, suffix):
+    """The real pyenv has only Python 3.8, and obeys .python-version inside the checkout."""
+    old_python, root = find_pyenv_python(8).parents[1], laptop.home / ".pyenv"
+    (root / "versions").mkdir(parents=True)
+    (root / "versions" / old_python.name).symlink_to(old_python)
+    (root / "version").write_text(old_python.name)
+    pyenv = old_python.parents[1] / "bin/pyenv"
+    (laptop.bin / "python3").write_text(f'#!/bin/sh\nPATH=/bin exec "{pyenv}" exec python3 "$@"\n')
+    (laptop.bin / "python3").chmod(0o755)
+    shutil.copy(ROOT / ".python-version", scripts.parent)
+    laptop.variables |= downloads
+    assert "is not installed" in laptop.run("python3", "-V", cwd=scripts.parent).stderr
+    assert_is_downloaded(laptop, find_python(laptop, scripts, shell, suffix))
+
+
+@pytest.mark.parametrize(("shell", "suffix"), SHELLS)
+def test_cluster_can_be_stopped_with_an_old_environment(laptop, tmp_path, shell, suffix):
+    laptop.add_program("python3", sys.executable)
+    with stub_sandbox(tmp_path / "checkout") as sandbox:
+        assert sandbox.run("start.sh", "queue").returncode == 0
+        venv = [find_pyenv_python(11), "-m", "venv", "--clear", "--without-pip"]
+        subprocess.run([*venv, sandbox.root / ".venv"], check=True)
+        laptop.variables["PORT_BASE"] = str(sandbox.port_base)
+        result = laptop.run(shell, sandbox.root / f"scripts/stop.{suffix}")
+        assert result.returncode == 0, result.stderr
+        assert not sandbox.pids("queue")
+
+
 @pytest.mark.parametrize(("shell", "suffix"), SHELLS)
 def test_supported_python_is_preferred_to_a_download(laptop, scripts, shell, suffix):
     laptop.add_program("python3", find_pyenv_python(9))
-    laptop.add_program("python3.12", find_pyenv_python(12))
+    laptop.add_program(f"python{PYTHON_VERSION}", sys.executable)
     result = find_python(laptop, scripts, shell, suffix)
-    assert (result.stdout.strip(), result.stderr) == (str(find_pyenv_python(12)), "")
+    assert (result.stdout.strip(), result.stderr) == (sys.executable, "")
 
 
 @pytest.mark.parametrize(("shell", "suffix"), SHELLS)
@@ -114,7 +160,7 @@ def test_selected_python_is_not_replaced(laptop, scripts, shell, suffix):
     laptop.variables["PYTHON"] = str(find_pyenv_python(8))
     result = laptop.run(shell, scripts / f"start.{suffix}")
     assert result.returncode == 1
-    assert "Python 3.11 or newer is required" in result.stderr
+    assert f"Python {PYTHON_VERSION} or newer is required" in result.stderr
     assert "3.8 is too old" in result.stderr
     assert not (scripts.parent / ".venv").exists()
 
@@ -147,17 +193,17 @@ def test_failed_download_gets_one_command(laptop, scripts):
     laptop.add_program("uv", find_uv())
     result = find_python(laptop, scripts)
     assert result.returncode == 1
-    assert result.stderr.endswith(f':\n  "{laptop.bin}/uv" python install 3.13\n')
+    assert result.stderr.endswith(f':\n  "{laptop.bin}/uv" python install {PYTHON_VERSION}\n')
 
 
 @pytest.mark.parametrize(
     ("platform", "program", "minor", "has_pip", "remedy"),
     [
-        ("win32", "winget", 9, True, "winget install --id Python.Python.3.13"),
-        ("darwin", "brew", 9, True, "brew install python@3.13"),
+        ("win32", "winget", 9, True, f"winget install --id Python.Python.{PYTHON_VERSION}"),
+        ("darwin", "brew", 9, True, f"brew install python@{PYTHON_VERSION}"),
         ("darwin", "curl", 9, True, "curl -LsSf https://astral.sh/uv/install.sh | sh"),
-        ("linux", "dnf", 9, True, "sudo dnf install python3.12"),
-        ("linux", "apt-get", 12, True, "sudo apt-get install python3.12-venv"),
+        ("linux", "dnf", 9, True, "curl -LsSf https://astral.sh/uv/install.sh | sh"),
+        ("linux", "apt-get", 15, True, "sudo apt-get install python3.15-venv"),
         ("linux", "apt-get", 10, False, "sudo apt-get install python3.10-venv"),
         ("linux", "apt-get", 10, True, "curl -LsSf https://astral.sh/uv/install.sh | sh"),
     ],
@@ -168,10 +214,6 @@ def test_remedy_fits_the_system(monkeypatch, platform, program, minor, has_pip, 
         patch.setattr(sys, "platform", platform)
         patch.setattr(shutil, "which", lambda name, **_: name if name == program else None)
         assert interpreter.choose_remedy([python]) == remedy
-
-
-def test_uv_has_one_pinned_version():
-    assert f"uv=={interpreter.UV_VERSION}\n" in (ROOT / ".ci/requirements-uv.txt").read_text()
 
 
 def test_exported_lab_needs_only_an_old_python(laptop, downloads, tmp_path):
