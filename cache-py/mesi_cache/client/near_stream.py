@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import batched
 
 import msgspec
 
@@ -89,9 +90,9 @@ class NearStream:
         frames, messages = self._frames, self._session.outbox
         if messages and frames is not None:
             self._session.outbox = []
-            for start in range(0, len(messages), MAX_BATCH):
+            for batch in batched(messages, MAX_BATCH, strict=False):
                 if frames.transport is not None and not frames.transport.is_closing():
-                    frames.send(msgspec.msgpack.encode(messages[start : start + MAX_BATCH]))
+                    frames.send(msgspec.msgpack.encode(batch))
 
     async def run(self, home: str, nodes: Sequence[Node]) -> None:
         """Connect to the first of `nodes` that turns out to be `home`, and run the session.

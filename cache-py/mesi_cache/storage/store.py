@@ -16,6 +16,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
@@ -368,10 +369,9 @@ class MemoryStore(LocalStore):
         The work is done in small parts, and ends early once `is_needed` returns False.
         """
         keys = list(self._records)
-        for start in range(0, len(keys), PAGE_SIZE):
+        for page in batched(keys, PAGE_SIZE, strict=False):
             if not is_needed():
                 return
-            page = keys[start : start + PAGE_SIZE]
             selected = {*select(page)}
             for key in page:
                 if key not in selected and self._records.pop(key, None) is not None:

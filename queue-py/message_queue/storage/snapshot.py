@@ -21,6 +21,7 @@ A damaged snapshot is ignored, which only makes startup slower.
 import sys
 from array import array
 from collections.abc import Iterator
+from itertools import batched
 from pathlib import Path
 from typing import Final
 
@@ -116,10 +117,10 @@ def pages(index: Index) -> Iterator[SnapshotPage]:
     """Yield all blocks of the index in pages. Each page reflects the index when it is yielded."""
     for partition in index.partitions():
         keys = list(index.blocks(partition))
-        for start in range(0, len(keys), PAGE_BLOCKS):
+        for page_keys in batched(keys, PAGE_BLOCKS, strict=False):
             blocks: list[SnapshotBlock] = []
             names: dict[int, str] = {}
-            for key in keys[start : start + PAGE_BLOCKS]:
+            for key in page_keys:
                 block = index.blocks(partition).get(key)
                 if block is None:
                     continue

@@ -5,6 +5,7 @@ rules appear only as keyed fingerprints, which can be compared within one node's
 """
 
 import hmac
+from itertools import batched
 
 import msgspec
 
@@ -53,7 +54,7 @@ class AccessFileAudit:
             for name, description in current.items()
             if previous.get(name) != description
         ]
-        for start in range(0, len(changes), MAX_CHANGES_PER_ENTRY):
+        for batch in batched(changes, MAX_CHANGES_PER_ENTRY, strict=False):
             self._audit.append(
                 action,
                 addr="",
@@ -61,6 +62,6 @@ class AccessFileAudit:
                 request_id="",
                 status=0,
                 who=f"node:{self._node_id}",
-                detail="; ".join(changes[start : start + MAX_CHANGES_PER_ENTRY]),
+                detail="; ".join(batch),
             )
         self._recorded[action] = current

@@ -18,6 +18,7 @@ let one forward step expire every credential permanently.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from itertools import batched
 
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.kv import CorruptDataError
@@ -89,8 +90,8 @@ class ExpirySweeper:
         while True:
             now_ms = self._now_ms()
             expired = self._view.due(now_ms, MAX_KEYS_PER_PASS) if self._may_write() else []
-            for start in range(0, len(expired), MAX_VALUES_PER_RECORD):
-                if not await self._expire(expired[start : start + MAX_VALUES_PER_RECORD]):
+            for batch in batched(expired, MAX_VALUES_PER_RECORD, strict=False):
+                if not await self._expire(batch):
                     break
             await asyncio.sleep(
                 BUSY_SWEEP_INTERVAL_S if len(expired) >= MAX_KEYS_PER_PASS else SWEEP_INTERVAL_S

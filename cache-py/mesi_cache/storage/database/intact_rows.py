@@ -3,6 +3,7 @@
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,8 +36,8 @@ def read_intact_rows(database: Path, copy: sqlite3.Connection | None = None) -> 
             columns, placeholders = ", ".join(table.columns), ", ".join("?" * len(table.columns))
             statement = f"REPLACE INTO {table.name} ({columns}) VALUES ({placeholders})"  # noqa: S608 - constants
             intact_count = 0
-            for start in range(0, len(keys), _CHUNK_KEYS):
-                rows = _read_intact(source, table, keys[start : start + _CHUNK_KEYS])
+            for chunk in batched(keys, _CHUNK_KEYS, strict=False):
+                rows = _read_intact(source, table, chunk)
                 intact_count += len(rows)
                 if copy is not None:
                     copy.executemany(statement, rows)

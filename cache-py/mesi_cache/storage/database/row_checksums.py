@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import chain
+from itertools import batched, chain
 from operator import itemgetter
 from typing import Any
 
@@ -153,8 +153,7 @@ def execute_for_rows(connection: sqlite3.Connection, statement: str, rows: Seque
     `executemany` would compete with the event loop for the interpreter lock after every row.
     """
     rows = sorted(rows, key=itemgetter(0))  # Each statement then changes few pages.
-    for start in range(0, len(rows), _MAX_KEYS):
-        chunk = rows[start : start + _MAX_KEYS]
+    for chunk in batched(rows, _MAX_KEYS, strict=False):
         placeholders = ",".join([f"({','.join('?' * len(chunk[0]))})"] * len(chunk))
         connection.execute(statement.format(placeholders), list(chain.from_iterable(chunk)))
 
@@ -184,8 +183,7 @@ def read_with_checksums(
         DamageError: One of the rows is altered or lost.
     """
     rows: list[Row] = []
-    for start in range(0, len(keys), _MAX_KEYS):
-        chunk = keys[start : start + _MAX_KEYS]
+    for chunk in batched(keys, _MAX_KEYS, strict=False):
         rows += connection.execute(_lookup_query(name, len(chunk)), chunk)
     return _verified(name, rows) if rows else rows
 

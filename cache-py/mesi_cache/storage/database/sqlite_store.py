@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate, islice, takewhile
+from itertools import accumulate, batched, islice, takewhile
 from pathlib import Path
 
 import msgspec
@@ -380,8 +380,7 @@ class SqliteFile:
         """Return the last use of each key for which one is stored."""
         query = "SELECT key, at_us FROM last_uses WHERE typeof(at_us) = 'integer' AND key IN"
         last_uses: dict[str, int] = {}
-        for start in range(0, len(keys), _MAX_PARAMETERS):
-            chunk = keys[start : start + _MAX_PARAMETERS]
+        for chunk in batched(keys, _MAX_PARAMETERS, strict=False):
             last_uses.update(self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk))
         return last_uses
 
@@ -491,8 +490,7 @@ class SqliteFile:
             if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
                 self.pending_count = self._select_integer(sql.COUNT_PENDING)
                 self.next_retry_ms = self._select_integer(sql.NEXT_RETRY_MS)
-            for start in range(0, len(removed), _MAX_PARAMETERS):
-                chunk = removed[start : start + _MAX_PARAMETERS]
+            for chunk in batched(removed, _MAX_PARAMETERS, strict=False):
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # The running count is too high after overwrites, so recount before removing rows.

@@ -6,6 +6,7 @@ in a thread or over the network.
 
 import asyncio
 from collections.abc import Callable, Sequence
+from itertools import batched
 
 from mesi_cache.core.records import ABSENT, Record
 from mesi_cache.storage.records.checkpoints import Checkpointer
@@ -70,9 +71,9 @@ class Loader:
             await self._has_queued_keys.wait()
             self._has_queued_keys.clear()
             keys, self._queued_keys = self._queued_keys, []
-            for start in range(0, len(keys), LOAD_CHUNK_SIZE):
+            for chunk in batched(keys, LOAD_CHUNK_SIZE, strict=False):
                 await self._slots.acquire()
-                task = tasks.spawn(self._load(keys[start : start + LOAD_CHUNK_SIZE], on_loaded))
+                task = tasks.spawn(self._load(chunk, on_loaded))
                 self._loads.add(task)
                 # Use a callback, because a task that is canceled before it starts does not run its
                 # `finally` block.

@@ -12,7 +12,7 @@ together, but two locks in one response may reflect different moments.
 """
 
 from collections.abc import Generator, Iterable, Iterator
-from itertools import islice
+from itertools import batched, islice
 
 import msgspec
 
@@ -50,8 +50,8 @@ def _find_names(machine: LockMachine, limit: int, after: str) -> Generator[bytes
     """
     names = list(machine.table.locks)
     first_names: list[str] = []
-    for start in range(0, len(names), NAMES_PER_STEP):
-        candidates = [name for name in names[start : start + NAMES_PER_STEP] if name > after]
+    for batch in batched(names, NAMES_PER_STEP, strict=False):
+        candidates = [name for name in batch if name > after]
         if len(first_names) == limit:
             cutoff_name = first_names[-1]
             candidates = [name for name in candidates if name < cutoff_name]

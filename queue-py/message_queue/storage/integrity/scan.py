@@ -10,7 +10,7 @@ cannot read.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -38,7 +38,7 @@ async def scan_periodically(segment_log: SegmentLog[Any], on_damage: Callable[[i
 
 async def _run_pass(
     segment_log: SegmentLog[Any], on_damage: Callable[[int], None]
-) -> AsyncIterator[float]:
+) -> AsyncGenerator[float]:
     for end in segment_log.segment_ends():
         path, crc = segment_path(segment_log.directory, end.segment), 0
         try:

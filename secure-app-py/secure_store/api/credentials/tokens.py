@@ -2,6 +2,7 @@
 
 import asyncio
 from heapq import nsmallest
+from itertools import batched
 from operator import attrgetter
 
 import msgspec
@@ -82,8 +83,8 @@ async def list_tokens(context: RequestContext) -> Response:
     tokens, encoded_batches = tuple(service.view.tokens.by_accessor.values()), []
     if query.limit is not None:
         return await _list_token_page(service, tokens, query.limit, query.after)
-    for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        rows = [_describe_token(service, each) for each in tokens[start : start + TOKEN_BATCH_SIZE]]
+    for batch in batched(tokens, TOKEN_BATCH_SIZE, strict=False):
+        rows = [_describe_token(service, each) for each in batch]
         encoded_batches.append(encode_json(rows)[1:-1])  # Strip the brackets of the JSON array.
         await asyncio.sleep(0)
     return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
@@ -93,10 +94,8 @@ async def _list_token_page(
     service: Service, tokens: tuple[PutToken, ...], limit: int, after: str
 ) -> Response:
     page: list[PutToken] = []
-    for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        candidates = [
-            token for token in tokens[start : start + TOKEN_BATCH_SIZE] if token.accessor > after
-        ]
+    for batch in batched(tokens, TOKEN_BATCH_SIZE, strict=False):
+        candidates = [token for token in batch if token.accessor > after]
         page = nsmallest(limit + 1, page + candidates, key=attrgetter("accessor"))
         await asyncio.sleep(0)
     next_accessor = page[limit - 1].accessor if len(page) > limit else None

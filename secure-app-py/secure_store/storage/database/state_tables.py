@@ -5,6 +5,7 @@ position. The replication log may contain later records. `connection.py` defines
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import batched
 
 import msgspec
 
@@ -373,8 +374,7 @@ class StateTables(Connection):
 
     def _track_replaced_responses(self, names: list[str]) -> None:
         """Remove the stored responses with these names from the integrity summary."""
-        for start in range(0, len(names), _MAX_SQL_PARAMETERS):
-            page = names[start : start + _MAX_SQL_PARAMETERS]
+        for page in batched(names, _MAX_SQL_PARAMETERS, strict=False):
             marks = ",".join("?" * len(page))
             sql = f"SELECT name, expires_ms, {HEADER_SQL} FROM remembered WHERE name IN ({marks})"  # noqa: S608 - constants
             for name, expires_ms, header in self.db.execute(sql, page).fetchall():
