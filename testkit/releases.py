@@ -16,6 +16,7 @@ RELEASES: Final = {
     "0.5.0": "50cfe15a",
     "0.6.0": "6df5335d",
     "0.7.0": "04bc7261",
+    "0.8.0": "01940935",
 }
 """The last commit of each version, oldest first."""
 
