@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.asyncio(loop_sc
     ("service", "path", "expected_text"),
     [
         ("lock", "/acquire", "acquired"),
+        ("lock", "/overview", "locks"),  # The viewer has a section of its own with this name.
         ("queue", "/produce", "created"),
         ("cache", "/write", "version"),
         ("secure", "/healthz", "alive"),
