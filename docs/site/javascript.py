@@ -10,9 +10,9 @@ from mkdocs.exceptions import PluginError
 DIAGRAMS = "assets/mermaid.min.js"
 # Browsers start no web worker on a page that is opened from disk, and the search needs one.
 SEARCH_WORKER = "assets/iframe-worker.js"  # mkdocs.yml names this path too.
-# The npm package, version and file for each path on the site. The theme expects Mermaid 11.
+# The npm package, version and file for each path on the site.
 SOURCES = {
-    DIAGRAMS: ("mermaid", "11.17.2", "dist/mermaid.min.js"),
+    DIAGRAMS: ("mermaid", "13.0.0", "dist/mermaid.min.js"),
     SEARCH_WORKER: ("iframe-worker", "1.0.4", "shim/index.js"),
 }
 
