@@ -1,4 +1,4 @@
-// Elect a leader over HTTP, in a language that has no client. This needs Node.js 20 or newer.
+// Elect a leader over HTTP, in a language that has no client. This needs Node.js 26 or newer.
 //
 //     lock-manager dev                       # in one terminal
 //     node recipes/election.mjs              # in several others

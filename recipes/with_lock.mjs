@@ -1,4 +1,4 @@
-// Hold a lock over HTTP, in a language that has no client. This needs Node.js 20 or newer.
+// Hold a lock over HTTP, in a language that has no client. This needs Node.js 26 or newer.
 //
 //     lock-manager dev                       # in one terminal
 //     node recipes/with_lock.mjs             # in several others
@@ -12,7 +12,6 @@
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { pathToFileURL } from "node:url";
 
 const LEASE_MS = 10_000;
 const RENEWAL_INTERVAL_MS = 2_000;
@@ -171,7 +170,7 @@ export async function withLock(lock_name, work, { waitMs = 30_000 } = {}) {
   return result;
 }
 
-if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {
+if (import.meta.main) {
   await withLock("report", async ({ fencingToken, signal }) => {
     console.log("working with fencing token", fencingToken);
     await sleep(3_000, null, { signal });

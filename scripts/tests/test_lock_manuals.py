@@ -17,6 +17,7 @@ from scripts.tests.manual_pages import (
     shell_commands,
     shell_lines,
 )
+from scripts.tests.nodejs import requires_nodejs
 from scripts.tests.releases import MAIN_FILES, client_environment, run_python, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.session_runner import SessionRunner
@@ -90,7 +91,7 @@ async def test_first_program_of_clients_manual(tmp_path):
     assert matches_example(output, "writing with fencing token 1")
 
 
-@pytest.mark.skipif(not shutil.which("node"), reason="requires Node.js")
+@requires_nodejs()
 async def test_election_recipe_stops_leading_after_a_release(tmp_path):
     async def read_line():
         return (await asyncio.wait_for(elector.stdout.readline(), 60)).decode().strip()

@@ -2,13 +2,13 @@
 
 import asyncio
 import os
-import shutil
 import signal
 from contextlib import ExitStack
 
 import pytest
 
 from lock_manager import LockClient
+from scripts.tests.nodejs import requires_nodejs
 from scripts.tests.releases import main_file_of, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from scripts.tests.strangers import ANSWERS, OK, run_stranger
@@ -17,7 +17,7 @@ from testkit.cluster import NodeProcess, until
 pytestmark = [
     pytest.mark.full,
     pytest.mark.cluster,
-    pytest.mark.skipif(not shutil.which("node"), reason="requires Node.js"),
+    requires_nodejs(),
 ]
 
 RECIPE = ROOT / "recipes/with_lock.mjs"
