@@ -21,6 +21,7 @@ export PIP_COMPILE=0
 unset PYTHONDONTWRITEBYTECODE
 FULL_REQUIREMENTS=("${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt testkit/requirements-full.txt)
 PYTHON_VERSION=$(<.python-version)
+NODEJS_VERSION=$(<.node-version)
 # Programs without which some tests are skipped, each with its Debian packages.
 OPTIONAL_TOOLS=(nft:nftables promtool:prometheus ip:iproute2 redis-server:redis-server nginx:nginx
   haproxy:haproxy "cc:gcc libc6-dev" faketime:faketime sslscan:sslscan
@@ -107,7 +108,7 @@ can_install_packages() {
 
 install_tools() {
   local tool entry packages missing=()
-  for tool in shellcheck curl openssl make npm; do
+  for tool in shellcheck curl openssl make; do
     command -v "$tool" >/dev/null || missing+=("$tool")
   done
   can_install_packages || [ ${#missing[@]} = 0 ] || die "install these tools first: ${missing[*]}"
@@ -123,6 +124,24 @@ install_tools() {
     fi
   done
   [ ${#missing[@]} = 0 ] || install_without_services "${missing[@]}"
+  select_nodejs
+}
+
+# is_current_nodejs PROGRAM: succeed if the program is Node.js in the required version or a newer one.
+is_current_nodejs() {
+  [[ $("$1" --version 2>/dev/null) =~ ^v([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge "$NODEJS_VERSION" ]
+}
+
+# Select conda-forge's Node.js, unless the machine has the required version and npm. Debian's is too
+# old. The documentation site only downloads packages, so the npm of any version can build it.
+select_nodejs() {
+  local remedy="install Node.js $NODEJS_VERSION with npm, or $MICROMAMBA_REMEDY"
+  if is_current_nodejs node && command -v npm >/dev/null; then return; fi
+  is_current_nodejs .run/node/bin/node || rm -rf .run/node
+  retry from_conda node "nodejs=$NODEJS_VERSION"
+  [ ! -d .run/node ] || PATH=$ROOT/.run/node/bin:$PATH
+  command -v npm >/dev/null || die "the documentation site needs npm: $remedy"
+  is_current_nodejs node || skip "the tests with Node.js" "$remedy"
 }
 
 # Debian starts a server when it installs the package, unless policy-rc.d forbids that. The tests

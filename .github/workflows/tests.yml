@@ -68,6 +68,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: .node-version
       - name: Trust the checkout, which belongs to the runner's account
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: github.event_name == 'push' || github.event_name == 'pull_request'
