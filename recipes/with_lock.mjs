@@ -12,6 +12,7 @@
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
+import { pathToFileURL } from "node:url";
 
 const LEASE_MS = 10_000;
 const RENEWAL_INTERVAL_MS = 2_000;
@@ -170,7 +171,7 @@ export async function withLock(lock_name, work, { waitMs = 30_000 } = {}) {
   return result;
 }
 
-if (import.meta.main) {
+if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {
   await withLock("report", async ({ fencingToken, signal }) => {
     console.log("working with fencing token", fencingToken);
     await sleep(3_000, null, { signal });
