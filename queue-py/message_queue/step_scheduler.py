@@ -11,9 +11,7 @@ through four processes, and an extra iteration in each of them adds directly to 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice
-from typing import TypeVarTuple
 
-Ts = TypeVarTuple("Ts")
 CHUNK_SIZE = 100
 
 
@@ -40,7 +38,7 @@ class StepScheduler:
             self._loop.call_soon(self.end)
         self._callbacks.append(callback)
 
-    def step(self, function: Callable[[*Ts], None], *args: *Ts) -> None:
+    def step[*Ts](self, function: Callable[[*Ts], None], *args: *Ts) -> None:
         """Call `function` as a step, then run all pending callbacks, even if it raises."""
         if self._in_step:
             function(*args)
