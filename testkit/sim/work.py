@@ -42,6 +42,17 @@ def count_work() -> Iterator[Work]:
         sys.setprofile(None)
 
 
+@contextmanager
+def uncounted() -> Iterator[None]:
+    """Leave the calls of this thread out of any count, such as those that check invariants."""
+    counter = sys.getprofile()
+    sys.setprofile(None)
+    try:
+        yield
+    finally:
+        sys.setprofile(counter)
+
+
 def check_scaling(small: Work, large: Work) -> None:
     """Raise `AssertionError` if `DATA_FACTOR` times the data costs too much more work."""
     if not 0 < large.calls <= MAX_WORK_FACTOR * small.calls:

@@ -37,6 +37,7 @@ from queue_support.isolated_node import open_node
 from queue_support.sim.node_invariants import check_nodes
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
+from testkit.sim.work import uncounted
 
 INITIAL_NODES: Final = 3
 WALL_MS: Final = 1_700_000_000_000
@@ -360,7 +361,8 @@ class SimCluster:
             for machine in self.machines
             if machine.node is not None and machine.process
         ]
-        check_nodes(running, is_thorough=self.loop.iterations % (5 * CHECK_INTERVAL) == 0)
+        with uncounted():
+            check_nodes(running, is_thorough=self.loop.iterations % (5 * CHECK_INTERVAL) == 0)
 
 
 class _SimExecutor(Executor):
