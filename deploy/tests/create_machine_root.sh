@@ -1,9 +1,14 @@
 #!/usr/bin/env bash
-# Create the Debian root that test_machines.py boots. Run this as root on Debian 12 or later.
+# Create the Debian root that test_machines.py boots.
 # Usage: create_machine_root.sh DIRECTORY
+#
+# Run this as root on Debian 12 or later, with micromamba on the PATH. The root has only Debian's own
+# Python. Its micromamba installs the required one from a local cache, and its pip uses local wheels.
 set -euo pipefail
 root=${1:?usage: create_machine_root.sh DIRECTORY}
-repository=$(dirname "${BASH_SOURCE[0]}")/../..
+# shellcheck source-path=SCRIPTDIR source=../../scripts/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
+micromamba=$(type -P micromamba) || die "install micromamba (https://mamba.readthedocs.io) first"
 
 if [ ! -e "$root/etc/pip.conf" ]; then
   suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
@@ -22,8 +27,19 @@ if [ ! -e "$root/etc/pip.conf" ]; then
 fi
 
 # The machines have no outside network.
-version=$(chroot "$root" /usr/bin/python3 -c 'import platform; print(platform.python_version())')
+version=$(<"$ROOT/.python-version")
+install "$micromamba" "$root/usr/local/bin/micromamba"
+install -D -m 644 /dev/stdin "$root/etc/conda/.condarc" <<<'{offline: true, pkgs_dirs: [/conda]}'
+downloads=$(mktemp -d)
+trap 'rm -rf "$downloads"' EXIT
+CONDA_PKGS_DIRS=$downloads micromamba create --quiet --yes --download-only --prefix "$downloads/unused" \
+  --override-channels --channel conda-forge "python=$version"
+# Offline, micromamba finds only the unpacked packages at the top of its cache.
+rm -rf "$root/conda"
+mkdir "$root/conda"
+find "$downloads" -type d -exec test -f {}/info/repodata_record.json \; -prune -exec cp -a {} "$root/conda" \;
+
 requirements=()
-for file in "$repository"/*-py/requirements.txt; do requirements+=(--requirement "$file"); done
-python3 -m pip download --quiet --disable-pip-version-check --only-binary :all: \
+for file in "${SERVICE_REQUIREMENTS[@]}"; do requirements+=(--requirement "$file"); done
+"$(python_for "$VENV")" -m pip download --quiet --disable-pip-version-check --only-binary :all: \
   --python-version "$version" --dest "$root/wheels" setuptools wheel "${requirements[@]}"

@@ -1,7 +1,7 @@
 """Run the commands of deploy/machines.md under the real systemd.
 
-On Debian, install `systemd-container`, `debootstrap` and `nftables`. Then run these commands as
-root. The first is needed only once.
+On Debian, install `systemd-container`, `debootstrap` and `nftables`, and put micromamba on the
+PATH. Then run these commands as root. The first is needed only once.
 
     deploy/tests/create_machine_root.sh .run/machine
     MACHINE_ROOT=.run/machine ./scripts/test.sh --full deploy/tests/test_machines.py
@@ -16,7 +16,8 @@ import pytest
 
 from deploy.tests.installed import SERVICES
 from deploy.tests.machines import booted_machines
-from scripts.tests.manual_pages import shell_commands
+from nodekit import PYTHON_VERSION
+from scripts.tests.manual_pages import shell_commands, shell_lines
 
 pytestmark = [
     pytest.mark.full,
@@ -83,7 +84,10 @@ def installed_site(request, tmp_path_factory):
         source = site.desk.root / "home/ops/work" / site.source
         shutil.copytree(SERVICES[site.command], source, ignore=NOT_NEEDED)
         site.desk.run("chown -R ops: /home/ops")
-        site.operate(f"python3 -m venv ~/env; ~/env/bin/pip install -q ./{site.source}")
+        for machine in machines:
+            machine.run("\n".join(shell_lines("deploy/machines.md", "Install Python")), user="ops")
+        site.operate(f"python{PYTHON_VERSION} -m venv ~/env")
+        site.operate(f"~/env/bin/pip install -q ./{site.source}")
         site.follow(shell_commands("deploy/machines.md", "Set up a cluster"))
         site.write("first")
         yield site
@@ -110,6 +114,26 @@ def test_killed_node_is_restarted(site):
     pid = site.show(0, "MainPID")
     site.machines[0].run(f"kill -KILL {pid}")
     site.machines[0].until(f"systemctl show -P MainPID {site.units[0]} | grep -vxE '0|{pid}'")
+
+
+def test_python_is_changed(site):
+    commands = shell_commands("deploy/machines.md", "Change a node's Python")
+    pid = site.show(0, "MainPID")
+    with pytest.raises(AssertionError, match="command not found"):
+        site.follow(commands[-1:])  # The new environment does not exist yet.
+    assert site.show(0, "MainPID") == pid
+    site.follow(commands)
+    command_line = site.machines[0].run(f"cat /proc/{site.show(0, 'MainPID')}/cmdline")
+    assert command_line.startswith(f"/opt/{site.command}-{PYTHON_VERSION}/bin/python")
+
+
+def test_installer_rejects_the_python_of_debian(site):
+    site.operate(f"scp -rp setup/{site.ids[0]} {site.source} host4:")
+    install = f"sh ~ops/{site.ids[0]}/install.sh ~ops/{site.source} 2>&1"
+    assert '"Install Python"' in site.desk.run(f"PYTHON=python3 {install}", exit_code=2)
+    site.desk.run(f"python3 -m venv /opt/{site.command}")
+    assert '"Change a node\'s Python"' in site.desk.run(install, exit_code=2)
+    site.desk.run(f"rm -r /opt/{site.command} ~ops/{site.ids[0]} ~ops/{site.source}")
 
 
 def test_upgrade_and_changed_file(site):

@@ -95,7 +95,9 @@ def test_translation_has_the_same_sections_and_links(name: str) -> None:
     [
         "deploy/kubernetes.md#remove-nodes",
         "deploy/kubernetes.md#restore",
+        "deploy/machines.md#change-a-nodes-python",
         "deploy/machines.md#convert-an-existing-node",
+        "deploy/machines.md#install-python",
         "docs/classroom.md",
         "docs/data-directories.md",
         "docs/disks.md",
