@@ -2,9 +2,9 @@
 # Run a command with a private Docker Engine, in namespaces that have no outside network.
 # Usage: with_docker.sh DIRECTORY COMMAND...
 #
-# DIRECTORY comes from create_machine_root.sh, and replaces the services' base image. This needs
-# root, Debian's docker.io, and version 2 or later of docker-compose on the PATH. All containers,
-# images and processes end with the command.
+# DIRECTORY comes from create_machine_root.sh, and replaces the services' base image, together with
+# conda-forge's Python. This needs root, Debian's docker.io, and version 2 or later of docker-compose
+# on the PATH. All containers, images and processes end with the command.
 set -euo pipefail
 : "${2:?usage: with_docker.sh DIRECTORY COMMAND...}"
 
@@ -35,6 +35,9 @@ if ! timeout 60 sh -c 'until docker info >/dev/null 2>&1; do sleep 0.5; done'; t
 fi
 
 tar -C "$root" -c . | docker import - machine-root
-printf 'FROM machine-root\nRUN python3 -m venv /usr/local\n' |
-  docker build --quiet --tag "$(sed -n 's/^FROM //p' "$repository/queue-py/deploy/Containerfile")" -
+docker build --quiet --tag "$(sed -n 's/^FROM //p' "$repository/queue-py/deploy/Containerfile")" - <<END
+FROM machine-root
+RUN micromamba create --quiet --yes --prefix /opt/python --channel conda-forge python=$(<"$repository/.python-version")
+RUN /opt/python/bin/python -m venv /usr/local
+END
 "$@"
