@@ -115,9 +115,8 @@ sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
 
 fuzz: ## Fuzz the network parsers with atheris: [TARGET=websocket] [DURATION_S=600] [ARGS=FILE to replay]
-	@set -euo pipefail; . scripts/lib.sh; prepare .run/fuzz/venv $(REQUIREMENTS) testkit/requirements-fuzz.txt
 	set -e; for target in $(or $(TARGET),websocket multiplexing peers); do \
-	  .run/fuzz/venv/bin/python -m testkit.fuzz $$target -max_total_time=$(or $(DURATION_S),600) $(ARGS); done
+	  .ci/fuzz.sh $$target -max_total_time=$(or $(DURATION_S),600) $(ARGS); done
 
 mutations: full-environment ## Check that the tests catch deliberate bugs: [SERVICE=lock] [ARGS="mutation-id"]
 	set -e; for directory in $(call directories,$(SERVICE)) $(if $(SERVICE),,nodekit); do .venv/bin/python -m testkit.mutations $$directory $(ARGS); done
@@ -160,7 +159,8 @@ windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k r
 	.ci/windows/install.sh
 	.ci/windows/run.py python scripts/environment.py .run/windows $(FULL_REQUIREMENTS)
 	TEST_TIMEOUT_SCALE=6 .ci/windows/run.py .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
-	  -p testkit.wine_wakeups --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
+	  -p testkit.wine_wakeups --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile \
+	  --ignore scripts/tests/test_versions.py $(ARGS)
 
 start: ## Start all clusters, or one: [SERVICE=lock]
 	bash scripts/start.sh $(SERVICE)

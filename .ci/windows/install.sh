@@ -2,6 +2,9 @@
 # Install Python for Windows below .run/wine, so that run.py can start it under Wine.
 # usage: .ci/windows/install.sh
 #
+# The Python is conda-forge's newest build up to the required version. It may be older, so programs
+# run in a copy of the working tree that accepts it. Run this script again to update that copy.
+#
 # This needs Debian on x86-64 and micromamba. Only the installation of Wine and MinGW needs root.
 # If something is missing, the script prints the remedy and exits with 3.
 set -euo pipefail
@@ -24,11 +27,20 @@ if ! { command -v wine && command -v x86_64-w64-mingw32-gcc; } >/dev/null ||
 fi
 
 # The DLL is built last, so a missing one also reveals an interrupted installation.
-[ ! "$DLL" -nt .ci/windows/bcryptprimitives.c ] || exit 0
-rm -rf .run/wine
-retry micromamba create --quiet --yes --no-pyc --prefix "$PYTHON_HOME" --platform win-64 \
-  --override-channels --channel conda-forge "python=$PYTHON_VERSION"
-wineboot --init
-wine reg add 'HKCU\Software\Wine' /v Version /d win10 /f
-wineserver --wait
-x86_64-w64-mingw32-gcc -Os -s -shared -o "$DLL" .ci/windows/bcryptprimitives.c -ladvapi32
+if [ .ci/windows/bcryptprimitives.c -nt "$DLL" ] || [ .python-version -nt "$DLL" ]; then
+  rm -rf .run/wine
+  retry micromamba create --quiet --yes --no-pyc --prefix "$PYTHON_HOME" --platform win-64 \
+    --override-channels --channel conda-forge "python<$PYTHON_VERSION|$PYTHON_VERSION.*"
+  wineboot --init
+  wine reg add 'HKCU\Software\Wine' /v Version /d win10 /f
+  wineserver --wait
+  x86_64-w64-mingw32-gcc -Os -s -shared -o "$DLL" .ci/windows/bcryptprimitives.c -ladvapi32
+fi
+
+cp .ci/windows/sitecustomize.py "$PYTHON_HOME/Lib"
+version=$(sed -n 's/^#define PY_VERSION  *"\([0-9]*\.[0-9]*\).*/\1/p' "$PYTHON_HOME/include/patchlevel.h")
+.ci/copy_for_python.sh "$version" wine/checkout
+# Wine has no git, so its tests use the earlier releases that the tests on Linux have extracted.
+mkdir -p .run/released
+ln -sfn ../../../released .run/wine/checkout/.run/released
+echo "Python $version for Windows runs in .run/wine/checkout"

@@ -4,7 +4,8 @@
     .ci/windows/run.py python scripts/environment.py .run/windows queue-py/requirements.txt
     .ci/windows/run.py .run/windows/Scripts/python.exe -m pytest queue-py/tests/unit
 
-`python` is the interpreter that install.sh has installed. The program gets no input.
+`python` is the interpreter that install.sh has installed. The program gets no input. It runs in
+the copy of the working tree that install.sh has made, so run that script again after an edit.
 
 Wine gives a program no usable handle for a regular file, so the output passes through pipes. The
 nodes that a program starts keep those pipes open, so this script does not wait for their end.
@@ -42,6 +43,7 @@ def run(program: str, *arguments: str) -> int:
     environment = {name: value for name, value in os.environ.items() if name not in LINUX_VARIABLES}
     child = subprocess.Popen(  # noqa: S603 - the caller's own command
         ["wine", program, *arguments],  # noqa: S607 - Debian's Wine is on the PATH
+        cwd=HOME / "checkout",
         env={"WINEDEBUG": "-all", **environment, "WINEPREFIX": str(HOME / "prefix")},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -63,7 +65,7 @@ def run(program: str, *arguments: str) -> int:
 if __name__ == "__main__":
     if len(sys.argv) < 2:
         sys.exit(__doc__)
-    if not (HOME / "prefix").is_dir():
+    if not (HOME / "checkout").is_dir():
         sys.exit("Python for Windows is not installed. Run .ci/windows/install.sh first.")
     # A normal exit would wait for the lock of a pipe that a thread is still reading.
     os._exit(run(*sys.argv[1:]) & 0xFF)
