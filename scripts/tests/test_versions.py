@@ -21,6 +21,8 @@ PYTHON_COPIES = [
     ("scripts/lib.ps1", "Python.Python."),
     ("README*.md", "Python "),
     ("*-py/README.md", "Python "),
+    ("deploy/machines.md", "ython "),
+    ("deploy/machines.md", "python"),
     ("docs/clients.md", "Python "),
     ("docs/running.md", "ython "),
 ]
