@@ -123,7 +123,8 @@ function Find-Python {
 }
 
 # Return the interpreter of .venv. If that is too old or does not run, return the result of Find-Python.
-function Get-Python {
+# The name must not start with Get-, because PowerShell would call that function in place of a missing `python`.
+function Select-Python {
     $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
     try {
         & $VenvPython (Join-Path $Scripts 'interpreter.py') --check 2>&1 | Out-Null
@@ -141,7 +142,7 @@ function Get-Python {
 # Create .venv and install the requirements files. This returns quickly if the environment is up to date.
 function Initialize-Environment {
     param([string[]]$Files)
-    $python = Get-Python
+    $python = Select-Python
     $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
     & $python (Join-Path $Scripts 'environment.py') $Venv @Files
     if ($LASTEXITCODE -ne 0) {
@@ -153,7 +154,7 @@ function Initialize-Environment {
 function Invoke-Helper {
     param([string]$File, [string[]]$Arguments)
     $nonEmpty = @($Arguments | Where-Object { $_ })
-    $python = Get-Python
+    $python = Select-Python
     $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
     & $python (Join-Path $Scripts $File) @nonEmpty "--ps1=$(Get-Runner)"
 }

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import urllib.request
+from pathlib import Path
 
 import pytest
 
@@ -124,8 +125,13 @@ def test_pyenv_may_lack_the_required_version(laptop, downloads, scripts, shell, 
     (root / "versions").mkdir(parents=True)
     (root / "versions" / old_python.name).symlink_to(old_python)
     (root / "version").write_text(old_python.name)
-    pyenv = old_python.parents[1] / "bin/pyenv"
-    (laptop.bin / "python3").write_text(f'#!/bin/sh\nPATH=/bin exec "{pyenv}" exec python3 "$@"\n')
+    # pyenv needs many tools, but would fall back to the system's Python.
+    (root / "tools").mkdir()
+    for tool in Path("/usr/bin").iterdir():
+        if not tool.name.startswith("python"):
+            (root / "tools" / tool.name).symlink_to(tool)
+    pyenv = f'PATH="{root}/tools" exec "{old_python.parents[1]}/bin/pyenv"'
+    (laptop.bin / "python3").write_text(f'#!/bin/sh\n{pyenv} exec python3 "$@"\n')
     (laptop.bin / "python3").chmod(0o755)
     shutil.copy(ROOT / ".python-version", scripts.parent)
     laptop.variables |= downloads
