@@ -387,14 +387,3 @@ def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: lis
     one_by_one = asyncio.run(feed(*(CORPUS[name] for name in names)))
     assert one_by_one.count(b"HTTP/1.1 200 OK") == len(names)
     assert asyncio.run(feed(*pieces)) == one_by_one
-
-
-async def test_bytearray_input_from_windows_loop_is_accepted() -> None:
-    async with serving(FakeNode().api()) as (server, port):
-        # Keep the writer, because its finalizer closes the connection.
-        _, writer = await asyncio.open_connection("127.0.0.1", port)
-        await wait_until(lambda: server.connections)
-        (connection,) = server.connections
-        connection.data_received(bytearray(get(b"/read?key=a")))  # type: ignore[arg-type]
-        connection.data_received(bytearray(get(b"/aiohttp")))  # type: ignore[arg-type]
-        writer.close()

@@ -21,12 +21,14 @@ from testkit.cluster import Cluster
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 # The output of each page's lock programs.
+CHILD_OUTPUT = "exporting"  # Of a subprocess that only the pages since 0.8.0 start.
 OUTPUTS = {
     "README.md": ["only one process runs this, with fencing token …"],
     "distributed-lock-py/README.md": ["writing with fencing token …"],
     "distributed-lock-py/docs/python.md": [
         "write with fencing token …",
         "both are held",
+        CHILD_OUTPUT,
         "fencing token …",
         "shipping 42",
         "the leader is http://10.0.0.7:9000",
@@ -64,7 +66,8 @@ async def test_documented_programs(page, cluster, tmp_path):
     for program in {lock_program(version, page) for version in versions_since("0.3.0")}:
         code = re.sub(r"127\.0\.0\.1:800(\d)\b", lambda port: cluster.urls[int(port[1])], program)
         output = await run_python("-c", code, cwd=tmp_path, env=environment)
-        assert matches_example(output, "\n".join(OUTPUTS[page])), output
+        expected = [line for line in OUTPUTS[page] if line != CHILD_OUTPUT or repr(line) in code]
+        assert matches_example(output, "\n".join(expected)), output
 
 
 @pytest.mark.parametrize("version", versions_since("0.2.0"))

@@ -10,7 +10,8 @@ import pytest
 from scripts.tests.manual_pages import matches_example, shell_commands, shell_lines
 from scripts.tests.releases import MAIN_FILES, main_file_of, service_cluster
 from scripts.tests.sandbox import ROOT
-from scripts.tests.test_data_directories import run_tool, wait_safe_to_stop
+from scripts.tests.test_data_directories import run_tool
+from testkit.cluster import until
 from testkit.fixtures.services import LAYOUTS
 from testkit.releases import LAST_VERSION, RELEASES
 
@@ -39,9 +40,14 @@ async def test_node_is_safe_to_stop(service, tmp_path):
     examples = shell_commands("docs/upgrading.md", "Restart a node")
     ((command, expected),) = (example for example in examples if example[0].startswith(program))
     async with service_cluster(service, main_file_of(service), tmp_path) as cluster:
-        await wait_safe_to_stop(service, cluster, 1)
-        code, output = await run_tool(service, cluster, *command.split()[1:])
-    assert code == 0, output
+
+        async def read_approval():
+            code, output = await run_tool(service, cluster, *command.split()[1:])
+            assert "safe to stop" in output or code == 69, output
+            return output if code == 0 else None
+
+        # The manual repeats the command. A new cluster can be safe, and then briefly unsafe again.
+        output = await until(read_approval, "the node to be safe to stop")
     assert matches_example(output, expected or "… is safe to stop"), output
 
 
