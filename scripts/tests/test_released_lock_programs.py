@@ -20,8 +20,8 @@ from testkit.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-# The output of each page's lock programs.
 CHILD_OUTPUT = "exporting"  # Of a subprocess that only the pages since 0.8.0 start.
+# The output of each page's lock programs.
 OUTPUTS = {
     "README.md": ["only one process runs this, with fencing token …"],
     "distributed-lock-py/README.md": ["writing with fencing token …"],
