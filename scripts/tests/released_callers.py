@@ -152,6 +152,8 @@ def main(*arguments: str) -> int:
     """Run the tests, and return pytest's exit code."""
     sys.dont_write_bytecode = False
     options = ["-q", "--tb=short", "-p", "scripts.tests.released_callers"]
+    # Released tests fork and discard loops on purpose, but have no filters for those warnings.
+    options += ["-Wignore:This process:DeprecationWarning", "-Wignore:coroutine method 'aclose'"]
     if named_files := [argument for argument in arguments if argument in TEST_FILES]:
         files = extract_tests(named_files)
     else:

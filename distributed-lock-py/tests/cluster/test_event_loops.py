@@ -78,7 +78,9 @@ def test_each_short_lived_loop_closes_its_connections(client, name):
     gc.collect()
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
+# The collector finalizes a loop that was never closed, and the loop's generators, in any order. If
+# a generator comes first, asyncio schedules its `aclose` on a loop that will not run again.
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine method 'aclose'")
 def test_client_does_not_keep_a_discarded_loop_alive(client, name, caplog):
     @client.lock(name)
     async def view():
