@@ -38,7 +38,7 @@ $(ARGUMENTS): ; @:
 endif
 
 .PHONY: help lint-environment environment full-environment nodekit style format types layers \
-	bandit security pins wheels shell workflows docs test coverage sim fuzz mutations teeth exercise story bench bench-environment figures \
+	bandit security pins wheels shell workflows docs test coverage sim fuzz mutations exercise story bench bench-environment figures \
 	windows start stop demo pictures playground lab check
 
 help: ## Show this list.
@@ -121,9 +121,6 @@ fuzz: ## Fuzz the network parsers with atheris: [TARGET=websocket] [DURATION_S=6
 mutations: full-environment ## Check that the tests catch deliberate bugs: [SERVICE=lock] [ARGS="mutation-id"]
 	set -e; for directory in $(call directories,$(SERVICE)) $(if $(SERVICE),,nodekit); do .venv/bin/python -m testkit.mutations $$directory $(ARGS); done
 
-# The earlier name of `mutations`.
-teeth: mutations
-
 exercise: environment ## Find a deliberate bug: make exercise 7, then "7 check" or "7 solution"; make exercise sheet
 	@.venv/bin/python -m testkit.exercise $(ARGUMENTS)
 
@@ -138,7 +135,7 @@ playground: ## Drive the protocols by clicking in a browser: [PORT=8400]
 	@bash scripts/playground.sh $(if $(PORT),--port "$(PORT)")
 
 bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
-	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
+	.venv/bin/python -m testkit.bench $(subst secure,store,$(SERVICE)) $(ARGS)
 
 # A slow disk does not affect reads, so its table has only workloads that write.
 SLOW_DISK_WORKLOADS := lock-1 lock-32 queue-cycle-1q store-set-1 store-set-32

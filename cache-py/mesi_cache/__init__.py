@@ -12,8 +12,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from mesi_cache import _compat  # This also registers the earlier module names.
-from mesi_cache.vendor.nodekit.compat import list_names
+from mesi_cache.vendor.nodekit.exports import list_names
 
 if TYPE_CHECKING:
     from mesi_cache.client import CacheClient
@@ -78,9 +77,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Import names and submodules lazily, so that importing the core loads no other layer."""
+    """Import the exported names lazily, so that importing the core loads no other layer."""
     if name not in _MODULE_BY_NAME:
-        return _compat.import_submodule(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
 
 

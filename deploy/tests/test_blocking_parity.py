@@ -10,18 +10,6 @@ import pytest
 
 # Methods without a leading underscore that are nevertheless not part of the blocking API.
 ASYNC_ONLY_METHODS = {
-    "QueueClient": {
-        # Aliases of private methods, kept for compatibility.
-        "ask",
-        "began",
-        "done",
-        "forget",
-        "interrupted",
-        "leave",
-        "rest",
-        "say",
-        "tell",
-    },
     "CacheNode": {"change", "changed", "cleanup_ctx", "held", "read"},
     "CacheClient": {"rows"},
     "SecureClient": {"context"},
@@ -32,7 +20,7 @@ ASYNC_ONLY_METHODS = {
     ("module", "name"),
     [
         ("lock_manager.client", "LockClient"),
-        ("lock_manager.client", "Held"),
+        ("lock_manager.client", "LockHandle"),
         ("message_queue.client", "QueueClient"),
         ("mesi_cache", "CacheNode"),
         ("mesi_cache", "CacheClient"),
@@ -105,12 +93,3 @@ def test_annotations_of_public_methods_resolve(name: str) -> None:
     assert len(public) > 1
     for method in public:
         assert typing.get_type_hints(method).keys() >= {"return"}, method
-
-
-def test_help_lists_internal_methods_last() -> None:
-    own, _, inherited = pydoc.plain(pydoc.render_doc("message_queue.QueueClient")).partition(
-        "inherited from"
-    )
-    for name in ASYNC_ONLY_METHODS["QueueClient"]:
-        assert f" {name}(" not in own
-        assert f" {name}(" in inherited

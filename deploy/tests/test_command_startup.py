@@ -132,6 +132,19 @@ def test_lazily_imported_names_work_like_other_attributes(module_name):
         assert pickle.loads(pickle.dumps(namespace[name])) is namespace[name]  # noqa: S301
 
 
+@pytest.mark.parametrize("name", PACKAGES)
+def test_package_works_after_its_removal_from_sys_modules(name, import_path):
+    """`mock.patch.dict(sys.modules)` removes the packages that were imported in its block."""
+    program = f"""
+import sys, unittest.mock
+with unittest.mock.patch.dict(sys.modules):
+    import {name} as package
+assert "WrongService" in dir(package) and package.WrongService and not hasattr(package, "other")
+"""
+    environment = os.environ | {"PYTHONPATH": import_path}
+    subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+
+
 @pytest.mark.parametrize(
     ("name", "client_module", "node_module"),
     [

@@ -87,9 +87,12 @@ def test_playgrounds_use_the_tree(installation: Installation) -> None:
     installation.run("python", "-c", program, cwd=ROOT)
 
 
-@pytest.mark.parametrize("directory", SERVICES.values())
-def test_benchmark_uses_the_tree(installation: Installation, directory: str) -> None:
-    installation.run("python", ROOT / directory / "bench/run.py", "--help")
+@pytest.mark.parametrize(
+    "script",
+    ["queue-py/bench/depth.py", "cache-py/bench/clearing.py", "secure-app-py/bench/failover.py"],
+)
+def test_benchmark_uses_the_tree(installation: Installation, script: str) -> None:
+    installation.run("python", ROOT / script, "--help")
 
 
 def test_fixture_runs_the_package_that_the_tests_import(installation: Installation) -> None:

@@ -7,8 +7,7 @@ The asyncio client and its exceptions are available here. The blocking client ha
 from functools import partial
 from typing import TYPE_CHECKING
 
-from message_queue import _compat  # noqa: F401 - registers the earlier module names
-from message_queue.vendor.nodekit.compat import import_from_client, list_names
+from message_queue.vendor.nodekit.exports import import_from_client, list_names
 
 __version__ = "0.8.0"
 __all__ = [

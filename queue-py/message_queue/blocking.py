@@ -28,7 +28,7 @@ from threading import current_thread
 from types import TracebackType
 from typing import Any, Concatenate, Self
 
-from message_queue import _compat, client
+from message_queue import client
 from message_queue.client import (
     LeaseLost,
     MessageId,
@@ -369,6 +369,3 @@ class QueueClient(Blocking[client.QueueClient]):
     subscribe = _wrap_request(client.QueueClient.subscribe)
     unsubscribe = _wrap_request(client.QueueClient.unsubscribe)
     subscriptions = _wrap_request(client.QueueClient.subscriptions)
-
-
-_compat.add_blocking_internals(QueueClient)

@@ -95,7 +95,7 @@ def test_sizing_commands(checkout):
 
 
 def test_make_bench_runs_every_service(checkout):
-    output = checkout.shell('make bench ARGS="--quick --no_peers"')
+    output = checkout.shell('make bench ARGS="--seconds=0.5 --rounds=1 --no_peers"')
     assert all(title in output for title in ("Lock and release", "Produce", "Cache", "Store"))
 
 

@@ -7,8 +7,7 @@ The asyncio client, its results and its exceptions can be imported from this pac
 from functools import partial
 from typing import TYPE_CHECKING
 
-from secure_store import _compat  # noqa: F401 - registers the earlier module names
-from secure_store.vendor.nodekit.compat import import_from_client, list_names
+from secure_store.vendor.nodekit.exports import import_from_client, list_names
 
 if TYPE_CHECKING:
     from secure_store.client import (

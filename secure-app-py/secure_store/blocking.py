@@ -15,7 +15,6 @@ from collections.abc import Generator
 from typing import Any, Self
 
 from secure_store import client
-from secure_store._compat import ReleasedBlockingNames
 from secure_store.client import (
     Adopted,
     Change,
@@ -92,7 +91,7 @@ class _SocketClient(client.SecureClient):
         await self._session.close()
 
 
-class SecureClient(Wrapped[client.SecureClient], ReleasedBlockingNames):
+class SecureClient(Wrapped[client.SecureClient]):
     """A blocking client for a pair of secure store nodes.
 
     The client finds the primary and follows it after a failover. Each write is retried until its

@@ -1,6 +1,5 @@
 """Clusters of real node processes with fault injection and a small HTTP client."""
 
-from testkit import _compat
 from testkit.cluster.cluster import Cluster, NodeView
 from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
 from testkit.cluster.http import HttpClient, NoReply, Outcome, Reply, unverified_tls_context
@@ -34,5 +33,3 @@ __all__ = [
     "until_blocking",
     "unverified_tls_context",
 ]
-
-_compat.add_aliases(__name__)

@@ -10,11 +10,8 @@ from typing import Any, Final, overload
 from testkit.cluster.http import Outcome, Reply
 from testkit.history import History, Operation
 
-# A factor for every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE
-# is the former name of the environment variable.
-TIMEOUT_SCALE: Final = float(
-    os.environ.get("TEST_TIMEOUT_SCALE", os.environ.get("TEST_PATIENCE", "1"))
-)
+# A factor for every timeout. Increase it on an emulator or a heavily loaded machine.
+TIMEOUT_SCALE: Final = float(os.environ.get("TEST_TIMEOUT_SCALE", "1"))
 DEFAULT_TIMEOUT_S: Final = 20.0
 SUCCESS_STATUSES: Final = range(200, 300)
 

@@ -21,7 +21,6 @@ HANDOUTS: Final = Path(__file__).with_name("handouts")
 _SUFFIXES: Final = {"", ".py", ".json", ".html", ".css", ".js", ".svg", ".txt", ".token"}
 _GRADER_FILES: Final = (
     "__init__.py",
-    "_compat.py",
     "history.py",
     "checkers/*",
     "cluster/*",

@@ -1,6 +1,5 @@
 """Deterministic simulation of a whole cluster in one process. The seed determines the run."""
 
-from testkit import _compat
 from testkit.sim.clock import Clock, Timer
 from testkit.sim.coverage import Coverage
 from testkit.sim.disk import Damaged, Disk, DiskSettings
@@ -38,5 +37,3 @@ __all__ = [
     "scenarios",
     "seeds",
 ]
-
-_compat.add_aliases(__name__)

@@ -11,7 +11,6 @@ import pytest
 
 from testkit.bench import chart, report, servers
 from testkit.bench.__main__ import main, parse_arguments, select_table
-from testkit.bench._compat import translate_arguments
 from testkit.bench.drivers.release import Released
 from testkit.bench.load import Sample, Target, compare, percentile
 from testkit.bench.page import END_MARKER, PageTable
@@ -182,21 +181,3 @@ def test_invalid_arguments_are_rejected(argv, message, capsys):
     with pytest.raises(SystemExit):
         main(argv)
     assert message in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("line", "expected_ignored"),
-    [
-        (
-            "--parts speed,outage --peers etcd --seconds 1 --kills 5 --peer_kills 1",
-            ["--parts", "--kills", "--peer_kills"],
-        ),
-        ("--peers rabbitmq,nats --seconds 0.7 --rounds 5", ["nats"]),
-        ("--parts --quick --runs 2 --peers none", ["--parts"]),
-        ("--deep --sync_delay_ms 2 -- --copies=1", ["--deep", "--copies=1"]),
-    ],
-)
-def test_released_script_flags_are_accepted(line, expected_ignored):
-    arguments, ignored = translate_arguments("lock", line.split())
-    assert ignored == expected_ignored
-    assert parse_arguments(arguments).workloads == select_workloads("lock")

@@ -21,7 +21,6 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from mesi_cache._compat import import_submodule
 from mesi_cache.blocking.client import CacheClient
 from mesi_cache.blocking.memoized import Memoized
 from mesi_cache.errors import (
@@ -39,8 +38,8 @@ from mesi_cache.errors import (
     WrongService,
 )
 from mesi_cache.serializers import PickleSerializer, Serializer
-from mesi_cache.vendor.nodekit.compat import list_names
 from mesi_cache.vendor.nodekit.config.errors import ConfigError
+from mesi_cache.vendor.nodekit.exports import list_names
 
 __all__ = [
     "CacheClient",
@@ -68,9 +67,9 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import `CacheNode` and submodules on first use, so that a client loads no server code."""
+        """Import `CacheNode` on first use, so that a client loads no server code."""
         if name == "CacheNode":
             return import_module(f"{__name__}.node").CacheNode
-        return import_submodule(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     __dir__ = partial(list_names, __name__)

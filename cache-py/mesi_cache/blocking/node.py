@@ -18,7 +18,6 @@ from mesi_cache.errors import NotRunning
 from mesi_cache.memoize.call_keys import NameRegistry
 from mesi_cache.memoize.computations import consume_exception
 from mesi_cache.operations import CacheOperations
-from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.blocking import (
@@ -27,6 +26,7 @@ from mesi_cache.vendor.nodekit.client.runtime.blocking import (
     signature_of,
     wrap_method,
 )
+from mesi_cache.vendor.nodekit.system.threads import ExitSafeExecutor
 
 log = logging.getLogger(__name__)
 

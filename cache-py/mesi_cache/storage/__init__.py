@@ -25,6 +25,5 @@ Read the modules in this order:
     store_factory.py  Chooses the backing store from `--store`.
     directory/        The lock, the epoch, the member list and the votes.
     integrity/        Inspection, scan and salvage.
-    executor.py       The worker threads.
     legacy.py         The formats of earlier releases.
 """

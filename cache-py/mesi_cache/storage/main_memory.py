@@ -34,7 +34,6 @@ from mesi_cache.storage.directory.members_file import (
     own_name,
 )
 from mesi_cache.storage.directory.replication_file import ReplicationFile
-from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.storage.integrity.damage import LostFileError, describe_remedy, set_database_aside
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
@@ -52,6 +51,7 @@ from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside
 from mesi_cache.vendor.nodekit.peers.clock_file import load_clock_record, run_clock
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 from mesi_cache.vendor.nodekit.system.tasks import halting
+from mesi_cache.vendor.nodekit.system.threads import ExitSafeExecutor
 
 log = logging.getLogger(__name__)
 

@@ -84,21 +84,20 @@ def test_child_keeps_nothing_that_its_parent_was_opening(tmp_path: Path) -> None
     run_program(FORK_WHILE_OPENING, tmp_path, f"127.0.0.1:{free_ports(1)[0]}")
 
 
-SUBMODULE_ATTRIBUTES = """
+LAZY_NODE = """
 import sys
 import mesi_cache.blocking
 
 for name in ("missing", "missing.name", "__main__"):
     assert not hasattr(mesi_cache, name) and not hasattr(mesi_cache.blocking, name)
 assert not {"mesi_cache.config", "mesi_cache.embedded"} & {*sys.modules}
-assert mesi_cache.config.ConfigError is mesi_cache.blocking.ConfigError
-assert mesi_cache.embedded.CacheNode is mesi_cache.CacheNode
-assert mesi_cache.blocking.node.CacheNode is mesi_cache.blocking.CacheNode
+assert mesi_cache.ConfigError is mesi_cache.blocking.ConfigError
+assert mesi_cache.blocking.CacheNode.__module__ == "mesi_cache.blocking.node"
 """
 
 
-def test_submodules_load_when_they_are_used_as_attributes(tmp_path: Path) -> None:
-    run_program(SUBMODULE_ATTRIBUTES, tmp_path)
+def test_node_loads_only_when_it_is_used(tmp_path: Path) -> None:
+    run_program(LAZY_NODE, tmp_path)
 
 
 NODE_AFTER_MAIN_THREAD = """

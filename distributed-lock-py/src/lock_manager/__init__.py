@@ -7,8 +7,7 @@ names for programs without asyncio.
 from functools import partial
 from typing import TYPE_CHECKING
 
-from lock_manager import _compat  # noqa: F401 - registers the earlier module names
-from lock_manager.vendor.nodekit.compat import import_from_client, list_names
+from lock_manager.vendor.nodekit.exports import import_from_client, list_names
 
 if TYPE_CHECKING:
     from lock_manager.client import (

@@ -63,7 +63,6 @@ from lock_manager.vendor.nodekit.client.transport.socket_transport import run_in
 __all__ = [
     "AmbiguousHold",
     "DeadlockDetected",
-    "Held",
     "Holder",
     "InvalidArgument",
     "LeaseLost",
@@ -80,9 +79,6 @@ __all__ = [
     "Untrusted",
     "WrongService",
 ]
-
-Held = LockHandle
-"""The former name of `LockHandle`, kept for backward compatibility."""
 
 
 class LockClient(BaseClient[Lock], Blocking[client.LockClient]):

@@ -148,8 +148,6 @@ class Blocking[M: AbstractAsyncContextManager[Any]](Wrapped[M]):
         # The number of active `with` blocks in all threads. The last to exit closes the client.
         self._with_depth = 0
 
-    be_closed = reset_state  # The name in earlier releases.
-
     @property
     def _open_lock(self) -> threading.RLock:
         """The lock for opening and closing.

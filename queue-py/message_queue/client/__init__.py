@@ -19,7 +19,6 @@ suspended or the cluster is unreachable for too long. Another consumer may then 
 In that case, `message.lost` becomes true and `async with message` raises `LeaseLost`.
 """
 
-from message_queue import _compat
 from message_queue.client.errors import (
     LeaseLost,
     OutcomeUnknown,
@@ -45,5 +44,3 @@ __all__ = [
     "Untrusted",
     "WrongService",
 ]
-
-_compat.add_client_internals(QueueClient, Message)

@@ -26,6 +26,7 @@ from message_queue.client import (
     Unavailable,
     dialer,
 )
+from message_queue.client.message import delivery_of
 from message_queue.vendor.nodekit.client.runtime import forking
 from queue_support.sim.client_workload import ClientWorkload
 from queue_support.sim.client_world import Program, World, simulate
@@ -525,9 +526,9 @@ def test_client_can_be_reused_in_a_later_event_loop(tmp_path: Path) -> None:
         async def work() -> None:
             clients.append(world.client())
             async with clients[0] as client:
-                message = await anext(client.consume("jobs"))
+                delivery = delivery_of(await anext(client.consume("jobs")))
                 acking = asyncio.create_task(asyncio.sleep(0.1))
-                acking.add_done_callback(lambda _: message.leave("ack"))
+                acking.add_done_callback(lambda _: delivery.settle_in_background("ack"))
 
         await world.produce("jobs", 1)
         await world.program().run(work())

@@ -11,7 +11,6 @@ Example:
 `secure_store.blocking` offers the same interface for programs that do not use asyncio.
 """
 
-from secure_store.client._compat import Answer, Broken, NodeContext, to_json  # noqa: F401
 from secure_store.client.credentials import NewSecretId
 from secure_store.client.errors import (
     Conflict,

@@ -7,9 +7,9 @@ is the same on every member, so the members can compare their results.
 import asyncio
 from pathlib import Path
 
-from mesi_cache.storage.executor import ExitSafeExecutor
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from mesi_cache.vendor.nodekit.system import files
+from mesi_cache.vendor.nodekit.system.threads import ExitSafeExecutor
 
 
 class DiskProbe:

@@ -15,7 +15,7 @@ from mesi_cache.config import Config
 from mesi_cache.core.replication.state import DataLoss, ViewState
 from mesi_cache.core.replication.view import COPIES
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
-from mesi_cache.storage.executor import ExitSafeExecutor
+from mesi_cache.vendor.nodekit.system.threads import ExitSafeExecutor
 
 REPLICATION_FILE = "replication.json"
 

@@ -43,7 +43,7 @@ from lock_manager.client.errors import (
     Untrusted,
     WrongService,
 )
-from lock_manager.client.handles import Held, LockHandle
+from lock_manager.client.handles import LockHandle
 from lock_manager.client.lock_client import LockClient
 from lock_manager.client.locks import Lock
 from lock_manager.client.protocol import Holder
@@ -51,7 +51,6 @@ from lock_manager.client.protocol import Holder
 __all__ = [
     "AmbiguousHold",
     "DeadlockDetected",
-    "Held",
     "Holder",
     "InvalidArgument",
     "LeaseLost",

@@ -103,10 +103,6 @@ class LockHandle:
                 self._claim.report_change()
 
 
-Held = LockHandle
-"""The former name of `LockHandle`, kept for backward compatibility."""
-
-
 def create_handle(names: tuple[str, ...], claim: CallerClaim, lease: Lease) -> LockHandle:
     """Return a handle for some or all of the locks of a granted claim."""
     handle = LockHandle(names, lease.token, claim.spec.options.ttl_ms)

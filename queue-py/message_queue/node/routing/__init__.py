@@ -9,7 +9,3 @@ peer_table.py   the IDs and addresses of the peers, and which of them are silent
 listing.py      collecting the queues and topics of all leaders
 ```
 """
-
-from message_queue.vendor.nodekit.compat import forward_names
-
-__getattr__ = forward_names(f"{__name__}.routing")

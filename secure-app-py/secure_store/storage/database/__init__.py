@@ -11,7 +11,3 @@ space_upkeep.py  limits on the size of the files
 disk_reserve.py  the reserve of free space
 ```
 """
-
-from secure_store.vendor.nodekit.compat import forward_names
-
-__getattr__ = forward_names(f"{__name__}.database")

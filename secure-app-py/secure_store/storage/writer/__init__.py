@@ -12,7 +12,3 @@ saved_watermark.py   storing the audit log's progress
 reencryption.py      moving all rows to a new data key
 ```
 """
-
-from secure_store.vendor.nodekit.compat import forward_names
-
-__getattr__ = forward_names(f"{__name__}.writer")
