@@ -34,9 +34,9 @@ from mesi_cache.log_labels import redact_long_key
 from mesi_cache.serializers import Serializer, ValueCodec
 from mesi_cache.validation import (
     Duration,
+    check_idempotency_key,
     check_key,
     check_prefix,
-    choose_idempotency_key,
     ttl_to_ms,
 )
 
@@ -194,7 +194,6 @@ class CacheOperations(ABC):
         *,
         ttl: Duration | None = None,
         idempotency_key: str | None = None,
-        once: str | None = None,
     ) -> int:
         """Write a value. When this returns, no node serves the previous value.
 
@@ -206,7 +205,6 @@ class CacheOperations(ABC):
             ttl: Seconds or a `timedelta` until the value expires, or None for no expiry.
             idempotency_key: Makes the write safe to retry. Repeating the call with the same key on
                 any node within an hour returns the same result and has no further effect.
-            once: An earlier name of `idempotency_key`.
 
         Returns:
             The new version.
@@ -215,7 +213,7 @@ class CacheOperations(ABC):
             KeyReused: `idempotency_key` was already used for a different write.
         """
         operation = Write(self._encode_value(value), ttl_to_ms(ttl))
-        return (await self._apply(key, operation, idempotency_key, once)).version
+        return (await self._apply(key, operation, idempotency_key)).version
 
     async def add(
         self,
@@ -247,7 +245,6 @@ class CacheOperations(ABC):
         *,
         ttl: Duration | EllipsisType | None = ...,
         idempotency_key: str | None = None,
-        once: str | None = None,
     ) -> int:
         """Write a value if the key is at the expected version (compare-and-set).
 
@@ -258,7 +255,6 @@ class CacheOperations(ABC):
             ttl: Seconds or a `timedelta` until the value expires, or None for no expiry. By
                 default, the current expiry time is kept.
             idempotency_key: Makes the write safe to retry. See `set`.
-            once: An earlier name of `idempotency_key`.
 
         Returns:
             The new version.
@@ -271,7 +267,7 @@ class CacheOperations(ABC):
             raise ValueError(f"expected_version: expected 0 or a version, got {expected_version!r}")
         ttl_ms = KEEP_TTL if isinstance(ttl, EllipsisType) else ttl_to_ms(ttl)
         operation = Cas(expected_version, self._encode_value(value), ttl_ms)
-        outcome = await self._apply(key, operation, idempotency_key, once)
+        outcome = await self._apply(key, operation, idempotency_key)
         if outcome.status == "mismatch":
             raise VersionMismatch(key, outcome.version)
         return outcome.version
@@ -289,20 +285,17 @@ class CacheOperations(ABC):
         response = await self._touch(check_key(key), ttl_to_ms(ttl))
         return outcome_or_raise(response, key).status == "done"
 
-    async def delete(
-        self, key: str, *, idempotency_key: str | None = None, once: str | None = None
-    ) -> bool:
+    async def delete(self, key: str, *, idempotency_key: str | None = None) -> bool:
         """Delete a key. When this returns, no node serves the old value.
 
         Args:
             key: The key to delete.
             idempotency_key: Makes the write safe to retry. See `set`.
-            once: An earlier name of `idempotency_key`.
 
         Returns:
             Whether the key existed.
         """
-        return (await self._apply(key, Delete(), idempotency_key, once)).status == "done"
+        return (await self._apply(key, Delete(), idempotency_key)).status == "done"
 
     async def incr(
         self,
@@ -311,7 +304,6 @@ class CacheOperations(ABC):
         *,
         ttl: Duration | None = None,
         idempotency_key: str | None = None,
-        once: str | None = None,
     ) -> int:
         """Atomically add to an integer. An absent key counts as 0.
 
@@ -321,7 +313,6 @@ class CacheOperations(ABC):
             ttl: Seconds or a `timedelta` until the value expires. This applies only if the key is
                 created.
             idempotency_key: Makes the write safe to retry. See `set`.
-            once: An earlier name of `idempotency_key`.
 
         Returns:
             The new value.
@@ -331,7 +322,7 @@ class CacheOperations(ABC):
         """
         if type(by) is not int or abs(by) > MAX_INCREMENT:  # `isinstance` would accept a bool.
             raise ValueError(f"by: expected an integer of at most 53 bits, got {by!r}")
-        outcome = await self._apply(key, Incr(by, ttl_to_ms(ttl)), idempotency_key, once)
+        outcome = await self._apply(key, Incr(by, ttl_to_ms(ttl)), idempotency_key)
         if outcome.status == "not_integer" or outcome.value is None:
             raise NotAnInteger(f"the value of {redact_long_key(key)!r} is not an integer in range")
         return int(outcome.value)
@@ -436,14 +427,10 @@ class CacheOperations(ABC):
         return deleted
 
     async def _apply(
-        self,
-        key: str,
-        operation: Operation,
-        idempotency_key: str | None = None,
-        once: str | None = None,
+        self, key: str, operation: Operation, idempotency_key: str | None = None
     ) -> Outcome:
-        if idempotency_key is not None or once is not None:
-            idempotency_key = choose_idempotency_key(idempotency_key, once)
+        if idempotency_key is not None:
+            check_idempotency_key(idempotency_key)
         response = await self._write(check_key(key), operation, idempotency_key)
         outcome = outcome_or_raise(response, key)
         if outcome.status == "reused":

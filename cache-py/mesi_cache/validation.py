@@ -52,19 +52,12 @@ def check_prefix(prefix: str) -> str:
     return prefix
 
 
-def choose_idempotency_key(idempotency_key: str | None, once: str | None) -> str:
-    """Return the idempotency key that the caller passed under either of its two names."""
-    if idempotency_key is None:
-        idempotency_key = once
-    elif once is not None:
-        raise TypeError("once is an earlier name of idempotency_key: pass only one of them")
+def check_idempotency_key(idempotency_key: object) -> None:
+    """Raise `TypeError` or `ValueError` unless the argument is a valid idempotency key."""
     if not isinstance(idempotency_key, str):
         raise TypeError(f"idempotency_key: expected a string, got {type(idempotency_key).__name__}")
     if not 0 < len(idempotency_key) <= MAX_IDEMPOTENCY_KEY_LENGTH:
-        raise ValueError(
-            f"idempotency_key (once): expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters"
-        )
-    return idempotency_key
+        raise ValueError(f"idempotency_key: expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters")
 
 
 def decode(text: bytes | msgspec.Raw) -> Any:

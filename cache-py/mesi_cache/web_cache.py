@@ -28,7 +28,7 @@ from mesi_cache.log_labels import label_key, redact_long_key
 from mesi_cache.operations import MAX_INCREMENT, MAX_VERSION
 from mesi_cache.serializers import PickleSerializer
 from mesi_cache.validation import MAX_TTL_S, check_prefix
-from mesi_cache.vendor.nodekit.client.arguments import read_timeout
+from mesi_cache.vendor.nodekit.client.arguments import to_seconds
 
 log = logging.getLogger(__name__)
 
@@ -97,9 +97,8 @@ class WebCache:
             )
         self.cache, self._guard = shared.cache, shared.guard
         self._misses_on_outage = arguments.get("miss_on_outage", False)
-        self._timeout_s = read_timeout(
-            arguments.get("timeout"), arguments.get("timeout_s", DEFAULT_TIMEOUT_S)
-        )
+        timeout = arguments.get("timeout")
+        self._timeout_s = to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout")
         # Cache key -> the version of the unreadable value that was last reported as a miss.
         self._unreadable_versions: dict[str, int] = {}
 

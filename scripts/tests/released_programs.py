@@ -132,7 +132,7 @@ async def use_cache_client():
         await cache.cas(NAME, entry.version, "swapped")
         with raises(VersionMismatch):
             await cache.cas(NAME, entry.version, "too late")
-        assert [await cache.incr(f"{NAME}-n", once=NAME) for _ in range(2)] == [1, 1]
+        assert [await cache.incr(f"{NAME}-n", idempotency_key=NAME) for _ in range(2)] == [1, 1]
         await cache.set_many({f"{NAME}-a": 1})
         assert await cache.delete(f"{NAME}-n")
         keys = [NAME, f"{NAME}-a", f"{NAME}-n"]

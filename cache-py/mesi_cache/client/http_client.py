@@ -31,7 +31,7 @@ from mesi_cache.operations import (
 )
 from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.validation import Duration, check_key
-from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, read_timeout
+from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, to_seconds
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.client.messages import Request, Safety
 from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly
@@ -79,7 +79,6 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         miss_on_outage: bool = False,
         route_to_home: bool = True,
         capacity: int = 0,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
         """Create a client. It connects when it is first used.
 
@@ -102,7 +101,6 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
                 such as a node on the same machine.
             capacity: How many values to keep in this process, up to 64 MiB in total. Reading such a
                 copy needs no request, and never returns a stale value. The default of 0 keeps none.
-            timeout_s: An earlier name of `timeout`.
 
         Raises:
             TypeError: An argument has the wrong type.
@@ -112,7 +110,7 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         self._cluster = Cluster(
             read_settings("mesi_cache", urls, token, tls),
             self._create_transport(),
-            read_timeout(timeout, timeout_s),
+            to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout"),
             route_to_home=route_to_home,
         )
         self._fail_reads_after_s = MISS_AFTER_S if miss_on_outage else None

@@ -90,18 +90,18 @@ async def test_basic_operations(tmp_path: Path) -> None:
 
 async def test_idempotency_key_applies_write_once_across_nodes(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
-        assert [await node.incr("n", 5, once="one") for node in (a, b, a)] == [5, 5, 5]
-        assert [await node.set("k", "x", once="two") for node in (b, a)] == [1, 1]
-        assert [await node.cas("k", 1, "y", once="three") for node in (a, b)] == [2, 2]
-        assert [await node.delete("k", once="four") for node in (a, b)] == [True, True]
+        assert [await node.incr("n", 5, idempotency_key="one") for node in (a, b, a)] == [5, 5, 5]
+        assert [await node.set("k", "x", idempotency_key="two") for node in (b, a)] == [1, 1]
+        assert [await node.cas("k", 1, "y", idempotency_key="three") for node in (a, b)] == [2, 2]
+        assert [await node.delete("k", idempotency_key="four") for node in (a, b)] == [True, True]
         for node in (a, b):
             with pytest.raises(KeyReused):
-                await node.incr("n", 6, once="one")
+                await node.incr("n", 6, idempotency_key="one")
             for number in range(32):  # Reuse is also detected for keys with other homes.
                 with pytest.raises(KeyReused):
-                    await node.incr(f"other {number}", 5, once="one")
-        with pytest.raises(ValueError, match="once"):
-            await a.incr("n", once="")
+                    await node.incr(f"other {number}", 5, idempotency_key="one")
+        with pytest.raises(ValueError, match="idempotency_key"):
+            await a.incr("n", idempotency_key="")
         assert await a.get("n") == 5
         # The internal records that reserve idempotency keys start with NUL, and are never cached.
         assert [

@@ -35,9 +35,9 @@ async def test_client_has_same_api_as_node(tmp_path: Path) -> None:
             await cache.cas("k", 1, 0)
         with pytest.raises(NotAnInteger):
             await cache.incr("k")
-        assert [await cache.incr("n", 2, once="a") for _ in range(2)] == [2, 2]
+        assert [await cache.incr("n", 2, idempotency_key="a") for _ in range(2)] == [2, 2]
         with pytest.raises(KeyReused):
-            await cache.delete("k", once="a")
+            await cache.delete("k", idempotency_key="a")
         with pytest.raises(ValueError, match="by"):
             await cache.incr("n", 1 << 60)
         assert [await cache.delete("k"), await cache.delete("k")] == [True, False]

@@ -99,7 +99,7 @@ async def test_single_key_operations(pair: Pair) -> None:
     assert await cache.touch("k", None) is True
     assert (await pair.other.get("k"), await pair.other.ttl("k")) == (1, None)
 
-    assert [await cache.incr("n", idempotency_key="a"), await cache.incr("n", once="a")] == [1, 1]
+    assert [await cache.incr("n", idempotency_key="a") for _ in range(2)] == [1, 1]
     with pytest.raises(KeyReused):
         await cache.add("n", 5, idempotency_key="a")
     with pytest.raises(TypeError, match="timedelta"):

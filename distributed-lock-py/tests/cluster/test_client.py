@@ -171,6 +171,6 @@ async def _check_cluster_outage(cluster: LockCluster, ann: LockClient) -> None:
 
     with pytest.raises(LeaseLost):
         await asyncio.wait_for(hold(), 15)
-    async with LockClient(cluster.urls, persist_s=0.3) as client:
+    async with LockClient(cluster.urls, timeout=0.3) as client:
         with pytest.raises(Unavailable):
             await _use_lock(client, "m", wait_ms=0)

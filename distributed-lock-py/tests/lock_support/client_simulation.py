@@ -214,7 +214,7 @@ class ClientSimulation:
                     self.coverage.hit("forced releases")
 
     async def run(self) -> None:
-        original_client = LockClient(self.service.urls[:2], persist_s=3)
+        original_client = LockClient(self.service.urls[:2], timeout=3)
         # A copy, like the one in a forked process, must act as a separate client.
         copied_client = pickle.loads(pickle.dumps(original_client))  # noqa: S301 - the data is trusted
         applications = [

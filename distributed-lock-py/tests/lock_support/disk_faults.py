@@ -111,7 +111,7 @@ async def client_waits(service: SimulatedService) -> AsyncIterator[list[float]]:
     is_running = True
 
     async def use_locks() -> None:
-        async with LockClient(service.urls, client_id="application", persist_s=120) as client:
+        async with LockClient(service.urls, client_id="application", timeout=120) as client:
             while is_running:
                 start_s = service.loop.time()
                 async with client.lock("application", ttl_ms=None, wait_ms=60_000):

@@ -37,7 +37,7 @@ class LockLiveness(LivenessCheck):
     async def use(self) -> None:
         urls, limit_ms = list(map(self._cluster.url, self.machines)), int(self.limit_s * 1000)
         async with (
-            LockClient(urls, token=ADMIN_TOKEN, persist_s=self.limit_s) as client,
+            LockClient(urls, token=ADMIN_TOKEN, timeout=self.limit_s) as client,
             client.lock(LOCK, wait_ms=limit_ms, ttl_ms=limit_ms) as held,
         ):
             assert held.fencing_token > self._token

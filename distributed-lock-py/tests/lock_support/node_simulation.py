@@ -82,7 +82,7 @@ class NodeSimulation:
     def client(self, name: str) -> LockClient:
         url = self.cluster.url(self.rng.choice(self.cluster.machines[:3]))
         urls = [url, *map(self.cluster.url, self.cluster.machines[:3])]
-        return LockClient(urls, client_id=name, token=TOKEN, persist_s=WAIT_LIMIT_S)
+        return LockClient(urls, client_id=name, token=TOKEN, timeout=WAIT_LIMIT_S)
 
     # Applications
 

@@ -627,7 +627,7 @@ def test_token_is_sent() -> None:
 
 def test_unreachable_cluster_raises_unavailable_with_cause() -> None:
     async def main(service: SimulatedService) -> None:
-        async with LockClient(["http://10.9.9.9:8000"], persist_s=2) as client:
+        async with LockClient(["http://10.9.9.9:8000"], timeout=2) as client:
             started_s = service.loop.time()
             with pytest.raises(
                 Unavailable, match=r"no node responded to /acquire .*10\.9\.9\.9"

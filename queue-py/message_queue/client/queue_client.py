@@ -26,7 +26,6 @@ from message_queue.vendor.nodekit.client.arguments import (
     Tls,
     Urls,
     merge_milliseconds,
-    read_timeout,
     to_seconds,
 )
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -37,6 +36,7 @@ from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.settings import read_settings
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
+DEFAULT_TIMEOUT_S = 30.0
 MAX_PREFETCH = 1000
 MIN_VISIBILITY_MS = 100
 
@@ -90,7 +90,6 @@ class QueueClient(AsyncOnly):
         urls: Urls | None = None,
         *,
         timeout: Duration | None = None,
-        timeout_s: float = 30.0,
         tls: Tls | None = None,
         token: Token | None = None,
     ) -> None:
@@ -105,7 +104,6 @@ class QueueClient(AsyncOnly):
                 The default is 30 seconds. A stall of the program extends it by up to two minutes. A
                 produce or publish that is sent close to its deadline can wait up to two seconds for
                 the response, which also delays the calls behind it.
-            timeout_s: The earlier name of `timeout`.
             tls: A TLS context, or the path of a PEM file with the certificate authority to trust.
                 The default is `$MESSAGE_QUEUE_CA`, or the system's certificates.
             token: A bearer token, or a function that returns the current one. Producing needs the
@@ -116,7 +114,7 @@ class QueueClient(AsyncOnly):
             ValueError: An argument is invalid, or the CA file cannot be read.
         """
         self._settings = read_settings("message_queue", urls, token, tls)
-        self._timeout_s = read_timeout(timeout, timeout_s)
+        self._timeout_s = to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout")
         self._session: Session | None = None
         self._is_entered = False
         """Whether `async with` has tied the current session to its process and event loop."""
@@ -176,7 +174,7 @@ class QueueClient(AsyncOnly):
 
     @timeout_s.setter
     def timeout_s(self, timeout_s: float) -> None:
-        self._timeout_s = read_timeout(None, timeout_s)
+        self._timeout_s = to_seconds(timeout_s, "timeout")
         if self._session is not None:
             self._session.timeout_s = self._timeout_s
 
@@ -209,7 +207,6 @@ class QueueClient(AsyncOnly):
         ttl: Duration | None = None,
         ttl_ms: int | None = None,
         idempotency_key: str | None = None,
-        dedupe_id: str | None = None,
         group_id: str | None = None,
         once: bool = True,
     ) -> MessageId:
@@ -243,7 +240,6 @@ class QueueClient(AsyncOnly):
             ttl_ms: The same as `ttl`, in milliseconds.
             idempotency_key: A second message with the same key is not stored if it arrives within
                 five minutes.
-            dedupe_id: The earlier name of `idempotency_key`.
             group_id: Messages with the same group ID are delivered one at a time, in order.
             once: Whether to generate an idempotency key if none is given, so that the client can
                 retry safely. This costs the cluster a small extra record. Without any key, a broken
@@ -260,10 +256,6 @@ class QueueClient(AsyncOnly):
             TypeError: An argument has a type that JSON cannot represent.
             ValueError: An argument has a value that JSON cannot represent.
         """
-        if dedupe_id is not None:
-            if idempotency_key is not None:
-                raise TypeError("pass either idempotency_key or dedupe_id, not both")
-            idempotency_key = dedupe_id
         item = message_options(headers, delay, delay_ms, priority, ttl, ttl_ms, group_id)
         item["op"], item["queue"] = "produce", check_name(queue, "queue")
         reply = await self._send_one(queue, item, body, idempotency_key, once)

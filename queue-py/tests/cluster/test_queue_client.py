@@ -194,7 +194,7 @@ async def test_rejected_request_raises_with_status(q: QueueClient) -> None:
 
 
 async def test_unreachable_cluster_raises_unavailable() -> None:
-    async with QueueClient(f"127.0.0.1:{free_port()}", timeout_s=0.3) as q:
+    async with QueueClient(f"127.0.0.1:{free_port()}", timeout=0.3) as q:
         with pytest.raises(Unavailable):
             await q.produce("nowhere", 1)
 

@@ -29,6 +29,7 @@ from secure_store.vendor.nodekit.client.transport.transport import Exchange, Tra
 from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_json
 
 DEFAULT_TIMEOUT_S = 15.0
+ASK_TIMEOUT_S = 10.0
 PAGE_SIZE = 500
 type Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
 type Versions = list[int]
@@ -60,7 +61,6 @@ class SecureClient(CredentialMethods, AsyncOnly):
         tls: Trust | Tls | None = None,
         timeout: Duration | None = None,
         trust: Trust | None = None,
-        persist_s: float = DEFAULT_TIMEOUT_S,
         read_from: ReadFrom = "prefer_primary",
     ) -> None:
         """Create a client. It connects when it is first used.
@@ -76,8 +76,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             timeout: How long to retry a request, in seconds or as a `timedelta`. The default is
                 15 s. Time during which the program is stalled does not count. With 0, each node is
                 tried once.
-            trust: The earlier name of `tls`.
-            persist_s: The earlier name of `timeout`.
+            trust: Another name of `tls`, which accepts only a `Trust`.
             read_from: Which node serves reads. With `"prefer_primary"`, the replica serves keys
                 while the primary is unavailable, unless it may lack data that this client has
                 already seen. Such a read can only miss other clients' writes that were acknowledged
@@ -104,7 +103,9 @@ class SecureClient(CredentialMethods, AsyncOnly):
             parse_node_urls(urls),
             self.context,
             self._create_transport(),
-            timeout_s=arguments.read_timeout(timeout, persist_s),
+            timeout_s=arguments.to_seconds(
+                DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout"
+            ),
             read_from=read_from,
         )
         self._session.set_token(
@@ -650,7 +651,6 @@ class SecureClient(CredentialMethods, AsyncOnly):
         body: Any = None,
         *,
         timeout: Duration | None = None,
-        timeout_s: float = 10.0,
     ) -> dict[str, Any]:
         """Send one request to a specific node, without retries.
 
@@ -662,7 +662,6 @@ class SecureClient(CredentialMethods, AsyncOnly):
             path: The request path.
             body: The request body, which is encoded as JSON.
             timeout: How long to wait, in seconds or as a `timedelta`. The default is 10 s.
-            timeout_s: The earlier name of `timeout`.
 
         Returns:
             The decoded response body.
@@ -679,7 +678,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             method.upper(),
             quote(path, safe="/?&=%:@+,;"),
             b"" if body is None else msgspec.json.encode(body),
-            arguments.read_timeout(timeout, timeout_s),
+            arguments.to_seconds(ASK_TIMEOUT_S if timeout is None else timeout, "timeout"),
         )
         return dict(response.body)
 

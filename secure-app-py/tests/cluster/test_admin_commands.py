@@ -378,7 +378,7 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
 async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path) -> None:
     async with (
         make_pair(tmp_path, "--replication=strict") as cluster,
-        make_client(cluster, tmp_path, persist_s=40) as store,
+        make_client(cluster, tmp_path, timeout=40) as store,
     ):
         watched_values: list[int] = []
 
@@ -462,6 +462,6 @@ async def test_client_methods_against_real_pair(tmp_path: Path) -> None:
                 assert reader.primary == cluster.url(index)
         cluster.kill(0)
         cluster.kill(1)
-        async with make_client(cluster, tmp_path, persist_s=0.5) as disconnected:
+        async with make_client(cluster, tmp_path, timeout=0.5) as disconnected:
             with pytest.raises(Unavailable):
                 await disconnected.get("a/b")

@@ -165,10 +165,9 @@ async def test_client_without_a_block_can_be_closed_and_reopened(pair: Simulated
         assert (await store.get("k")).value == 1
 
 
-@pytest.mark.parametrize("argument", ["timeout", "persist_s"])
 @simulated()
-async def test_zero_timeout_tries_each_node_once(pair: SimulatedPair, argument: str) -> None:
-    async with pair.client(**{argument: 0}) as store:
+async def test_zero_timeout_tries_each_node_once(pair: SimulatedPair) -> None:
+    async with pair.client(timeout=0) as store:
         await store.set("k", 1)
         assert (await store.get("k")).value == 1
         for node in pair.nodes:

@@ -5,19 +5,19 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
-from ssl import SSLContext
 from typing import Any
 
 from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
 from lock_manager.client.ownership import check_owner
 from lock_manager.client.specs import DEFAULT_TTL_MS, DEFAULT_WAIT_MS, LockSpec
-from lock_manager.vendor.nodekit.client.arguments import Duration, Tls, Urls, read_timeout
+from lock_manager.vendor.nodekit.client.arguments import Duration, Tls, Urls, to_seconds
 from lock_manager.vendor.nodekit.client.credentials import Token
 from lock_manager.vendor.nodekit.client.runtime import forking
 from lock_manager.vendor.nodekit.client.settings import read_settings
 
 SERVICE = "lock_manager"
+DEFAULT_TIMEOUT_S = 30.0
 
 type Asks = Sequence[str | Mapping[str, Any]]
 type SpecSource = LockSpec | Callable[..., LockSpec]
@@ -32,8 +32,6 @@ class BaseClient[L](ABC):
         urls: Urls | None = None,
         *,
         client_id: str | None = None,
-        persist_s: float = 30.0,
-        ssl: SSLContext | None = None,
         token: Token | None = None,
         tls: Tls | None = None,
         timeout: Duration | None = None,
@@ -46,8 +44,6 @@ class BaseClient[L](ABC):
             client_id: The ID under which locks are held. The default consists of the host name, the
                 process ID and a random part. Two clients must never use the same ID. When several
                 callers request one lock, some of them use the ID `<client_id>.<suffix>`.
-            persist_s: The earlier spelling of `timeout`.
-            ssl: The earlier spelling of `tls`.
             token: The bearer token, or a function that returns the current one. Default:
                 `$LOCK_MANAGER_TOKEN`.
             tls: A TLS context, or the path of a CA file. Default: `$LOCK_MANAGER_CA`, or the
@@ -59,9 +55,9 @@ class BaseClient[L](ABC):
             TypeError: An argument has the wrong type.
         """
         forking.check()
-        self._tls_argument = ssl if tls is None else tls
-        self._settings = read_settings(SERVICE, urls, token, self._tls_argument)
-        self._timeout_s = read_timeout(timeout, persist_s)
+        self._tls_argument = tls
+        self._settings = read_settings(SERVICE, urls, token, tls)
+        self._timeout_s = to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout")
         self._has_default_id = not client_id
         self.client_id = specs.check_name(client_id, "client_id") if client_id else new_client_id()
         self._reset()

@@ -128,7 +128,6 @@ async def test_durations_accept_seconds_and_timedelta() -> None:
         {"delay_ms": False},
         {"ttl": float("inf")},
         {"delay": 1, "delay_ms": 1},
-        {"idempotency_key": "a", "dedupe_id": "a"},
     ],
 )
 async def test_invalid_option_raises_before_anything_is_sent(options: dict[str, Any]) -> None:
@@ -140,14 +139,14 @@ async def test_invalid_option_raises_before_anything_is_sent(options: dict[str, 
 
 async def test_duplicate_attribute_reports_deduplication() -> None:
     client = FakeClient()
-    assert (await client.produce("q", 1, dedupe_id="d")).duplicate is False
+    assert (await client.produce("q", 1, idempotency_key="d")).duplicate is False
     client.reply = Reply(200, {"id": "a", "duplicate": True})
-    duplicate_id = await client.produce("q", 1, dedupe_id="d")
+    duplicate_id = await client.produce("q", 1, idempotency_key="d")
     assert (duplicate_id, duplicate_id.duplicate) == ("a", True)
     # After a resend, the duplicate may be this client's own first attempt, so `duplicate` is None
     # (unknown).
     client.reply = Reply(200, {"id": "a", "duplicate": True}, again=True)
-    assert (await client.produce("q", 1, dedupe_id="d")).duplicate is None
+    assert (await client.produce("q", 1, idempotency_key="d")).duplicate is None
 
 
 async def test_headers_may_be_any_mapping() -> None:

@@ -162,7 +162,7 @@ async def test_retry_after_of_rate_limit_is_honored(tmp_path: Path) -> None:
             await client.get("k")
             assert loop.time() - started_at >= 1.0
         node.responses = [json_response(429, '{"error":"strict"}', Retry_After="60")]
-        async with SecureClient([node.url], "t", trust=node.trust, persist_s=1) as client:
+        async with SecureClient([node.url], "t", trust=node.trust, timeout=1) as client:
             with pytest.raises(Unavailable, match="strict") as error_info:
                 await client.set("k", 1)
             assert error_info.value.definite
@@ -197,7 +197,7 @@ async def test_token_is_absent_from_logs_errors_and_repr(
     caplog.set_level(logging.DEBUG)
     async with ScriptedNode(tmp_path, "a") as node:
         node.responses = [json_response(401, '{"error":"no"}'), ConnectionResetError()]
-        async with SecureClient([node.url], "s3cret", trust=node.trust, persist_s=0.2) as client:
+        async with SecureClient([node.url], "s3cret", trust=node.trust, timeout=0.2) as client:
             text = repr(client)
             for call in (client.get("k"), client.create_token(["user"])):
                 with pytest.raises(SecureError) as error:
