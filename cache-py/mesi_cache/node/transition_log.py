@@ -52,7 +52,7 @@ class TransitionLogger:
         """
         self._publish = publish
         self._node_id_of = node_id_of
-        log = logging.getLogger("mesi_cache.transitions")
+        log = logging.getLogger(__name__)
         self._explainer = Explainer(log, publish)
         self.explains = self._explainer.enabled
         self._log = PacedLog(log, level, TRANSITIONS_PER_S)

@@ -4,7 +4,7 @@ import logging
 from collections import OrderedDict
 from typing import Final
 
-log = logging.getLogger("message_queue.client")
+log = logging.getLogger(__name__)
 
 MAX_RETRY_DELAY_S: Final = 3_600
 MAX_DOUBLINGS: Final = 64  # Keeps the factor within the range of a float.

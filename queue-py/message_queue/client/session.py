@@ -23,7 +23,7 @@ from message_queue.vendor.nodekit.client.settings import Settings
 if TYPE_CHECKING:
     from message_queue.client.subscription import Subscription
 
-log = logging.getLogger("message_queue.client")
+log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 """How long `close` waits for messages that are being processed."""

@@ -50,7 +50,7 @@ MAX_PAYLOAD_BYTES = 64 * 1024 * 1024
 sync_data = sync
 _BLOCK_BYTES = 4096
 
-log = logging.getLogger("message_queue.storage.quarantine")
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from lock_manager.node.flush_scheduler import FlushScheduler
 from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
 from lock_manager.storage.snapshots import SnapshotManager
 
-log = logging.getLogger("lock_manager.node.node")  # JSON logs show this name.
+log = logging.getLogger(__name__)
 
 # After a snapshot, one tenth of the interval's entries is kept for followers that lag slightly.
 RETAINED_ENTRIES_DIVISOR = 10

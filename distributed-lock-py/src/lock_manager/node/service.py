@@ -27,7 +27,7 @@ from lock_manager.node.watches import Watches
 from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
-log = logging.getLogger("lock_manager.node.node")  # JSON logs show this name.
+log = logging.getLogger(__name__)
 
 LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
 

@@ -13,7 +13,7 @@ from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.disk.latency import RecentLatency, StallTimer
 
-log = logging.getLogger("message_queue.node.disk_monitor")
+log = logging.getLogger(__name__)
 
 SLOW_MS: Final = 250
 STALLED_MS: Final = 1_000

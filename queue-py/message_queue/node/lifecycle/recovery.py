@@ -14,7 +14,7 @@ from message_queue.storage.segments import segment_path
 from message_queue.storage.store import Store
 from message_queue.vendor.nodekit.http.events import EventHub
 
-log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
+log = logging.getLogger(__name__)
 
 MAJORITY_BOOTSTRAP_DELAY_MS = 3_000
 

@@ -53,7 +53,7 @@ from message_queue.vendor.nodekit.system.tasks import wait_for_event
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
 
-log = logging.getLogger("message_queue.node.repair")
+log = logging.getLogger(__name__)
 
 PROOF_DELAY_S: Final = 3 * WATCH_INTERVAL_S
 """How long a segment must be missing before a proof counts. The peers may have lost theirs too."""

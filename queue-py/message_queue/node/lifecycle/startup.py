@@ -34,7 +34,7 @@ from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.system import remedies
 from message_queue.vendor.nodekit.system.data_dir import is_in_use
 
-log = logging.getLogger("message_queue.node.startup")
+log = logging.getLogger(__name__)
 
 SURVEY_S: Final = 0.25
 """How long a node waits for its peers' reports before it writes to an intact directory."""

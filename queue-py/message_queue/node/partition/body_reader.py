@@ -30,7 +30,7 @@ from message_queue.core.sequence_sets import CHUNK_OFFSET_MASK, Spans
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.storage.store import Store
 
-log = logging.getLogger("message_queue.node.body_reader")
+log = logging.getLogger(__name__)
 
 READ_AHEAD_MESSAGES = 8192
 """Maximum number of a queue's message bodies to load from disk before they are delivered.

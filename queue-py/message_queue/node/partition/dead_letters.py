@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
     from message_queue.node.partition.partition_leader import PartitionLeader
 
-log = logging.getLogger("message_queue.node.dead_letters")
+log = logging.getLogger(__name__)
 
 DEAD_LETTER_NOTE = "note/dead/"
 REDRIVE_NOTE = "note/redrive/"

@@ -8,7 +8,7 @@ from typing import Final
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.metrics import Metrics
 
-log = logging.getLogger("message_queue.node.drop_reporter")
+log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 60.0
 """Each queue and reason is logged at most this often. The next line covers the drops in between."""

@@ -101,7 +101,7 @@ from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
 
-log = logging.getLogger("message_queue.node.partition_leader")
+log = logging.getLogger(__name__)
 _activity_log = PacedLog(log)  # All partitions share one limit.
 
 COMMIT_TIMEOUT_S = 1.6

@@ -14,7 +14,7 @@ from message_queue.node.pacing.page_turns import PageTurns
 from message_queue.node.partition.body_reader import Spawn
 from message_queue.storage.store import Store
 
-log = logging.getLogger("message_queue.node.peer_reads")
+log = logging.getLogger(__name__)
 
 READ_BATCH_SIZE: Final = 64
 """The number of puts in one read. A page can exceed its size limit by one such batch."""

@@ -16,7 +16,7 @@ from message_queue.core.replication import LeadershipAcquired, PartitionState
 from message_queue.core.sequence_sets import runs_in
 from message_queue.storage.store import Store
 
-log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
+log = logging.getLogger(__name__)
 
 
 def choose_tag(incarnation: int, partition: int, epoch: int) -> int:

@@ -41,7 +41,7 @@ from message_queue.vendor.nodekit.peers.resolver import new_session
 from message_queue.vendor.nodekit.peers.secret_headers import secret_headers_for
 from message_queue.vendor.nodekit.system.files import write_durably
 
-log = logging.getLogger("message_queue.node.bootstrap")
+log = logging.getLogger(__name__)
 
 JOIN_PATH = "/peer/join"
 JOIN_RETRY_S = 0.5

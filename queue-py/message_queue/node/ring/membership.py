@@ -49,7 +49,7 @@ from message_queue.vendor.nodekit.observability.request_log import log_limit
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
 
-log = logging.getLogger("message_queue.node.membership")
+log = logging.getLogger(__name__)
 
 COMMIT_TIMEOUT_S = 1.6
 _PROPAGATION_TIMEOUT_S = 0.5

@@ -8,7 +8,7 @@ from message_queue.config import Config
 from message_queue.core.placement.membership import nodes
 from message_queue.node.ring.bootstrap import RingAssignment
 
-log = logging.getLogger("message_queue.node.node")  # JSON logs show this name.
+log = logging.getLogger(__name__)
 
 
 class PeerTable:

@@ -65,7 +65,7 @@ from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
 
-log = logging.getLogger("message_queue.node.routing")
+log = logging.getLogger(__name__)
 
 LEADER_WAIT_S = 1.7
 """How long an operation waits for a leader before it fails with 503."""

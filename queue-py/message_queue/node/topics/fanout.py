@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
     from message_queue.node.partition.partition_leader import PartitionLeader
 
-log = logging.getLogger("message_queue.node.fanout")
+log = logging.getLogger(__name__)
 
 MAX_TRANSFER_BYTES: Final = 1 << 20
 FIRST_RETRY_S: Final = 0.005

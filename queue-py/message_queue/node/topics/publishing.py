@@ -29,7 +29,7 @@ from message_queue.vendor.nodekit.observability.request_log import log_limit
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
 
-log = logging.getLogger("message_queue.node.publishing")
+log = logging.getLogger(__name__)
 
 SLICE_STEPS: Final = 30_000
 """The size of a slice, which takes about 10 ms."""

@@ -24,7 +24,7 @@ from message_queue.vendor.nodekit.lifecycle.set_aside import set_aside
 from message_queue.vendor.nodekit.system import files
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
 
-log = logging.getLogger("message_queue.storage.metadata_repair")
+log = logging.getLogger(__name__)
 
 _DECODERS: Final[dict[str, Callable[[bytes], object]]] = {
     "identity.json": lambda content: checked_json.decode(content, Identity),

@@ -22,7 +22,7 @@ from message_queue.storage.segments import segment_path
 from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from message_queue.vendor.nodekit.lifecycle.disk.scan import ScanSchedule, evict_from_page_cache
 
-log = logging.getLogger("message_queue.storage.scan")
+log = logging.getLogger(__name__)
 
 PAUSE_S: Final = 300.0
 """The time before each pass. Recovery has verified the whole log at startup."""

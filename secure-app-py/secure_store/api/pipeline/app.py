@@ -46,7 +46,7 @@ from secure_store.vendor.nodekit.observability.request_log import (
     request_fields,
 )
 
-log = logging.getLogger("secure_store.api.app")
+log = logging.getLogger(__name__)
 
 SECURITY_HEADERS = (
     ("Strict-Transport-Security", "max-age=31536000"),

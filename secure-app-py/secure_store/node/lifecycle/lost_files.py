@@ -15,7 +15,7 @@ from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_dis
 from secure_store.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from secure_store.vendor.nodekit.lifecycle.record import Record, write_record
 
-log = logging.getLogger("secure_store.node.lost_files")
+log = logging.getLogger(__name__)
 
 RETRY_INTERVAL_S = 1.0
 

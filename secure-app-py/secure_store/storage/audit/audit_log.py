@@ -50,7 +50,7 @@ from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import create_directory, write_durably
 from secure_store.vendor.nodekit.system.tasks import set_result_if_pending
 
-log = logging.getLogger("secure_store.storage.audit_log")
+log = logging.getLogger(__name__)
 
 WATCHDOG_INTERVAL_S = 0.1
 MAX_UNWRITTEN_ENTRIES = 50_000

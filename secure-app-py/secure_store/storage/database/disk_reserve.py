@@ -17,7 +17,7 @@ from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from secure_store.vendor.nodekit.lifecycle.disk.space import measure_space
 
-log = logging.getLogger("secure_store.storage.disk_reserve")
+log = logging.getLogger(__name__)
 
 RESERVE_BYTES = 128 << 20  # At most a quarter of the disk.
 SPARE_FACTOR = 1.5  # With this multiple of the reserve, a node has space to spare.

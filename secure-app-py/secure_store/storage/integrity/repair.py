@@ -29,7 +29,7 @@ from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import write_private
 
-log = logging.getLogger("secure_store.storage.repair")
+log = logging.getLogger(__name__)
 
 _UNREACHABLE_SAVES = 1 << 62
 

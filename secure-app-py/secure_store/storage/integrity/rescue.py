@@ -25,7 +25,7 @@ from secure_store.storage.integrity.repair import set_database_aside
 from secure_store.vendor.nodekit.lifecycle.disk.file_watch import FileWatch, is_lost
 from secure_store.vendor.nodekit.system.files import replace, sync_directory
 
-log = logging.getLogger("secure_store.storage.rescue")
+log = logging.getLogger(__name__)
 
 COPY_NAME = "rescued.db"
 

@@ -18,7 +18,7 @@ from secure_store.core.replication.messages import SnapshotBegin
 from secure_store.storage.database.database import Database
 from secure_store.storage.writer.transactions import OpenCommit, Transactions
 
-log = logging.getLogger("secure_store.storage.writer.writer")  # JSON logs show this name.
+log = logging.getLogger(__name__)
 
 JOB_PAUSE_S = 0.02
 DISK_FULL_RETRY_S = 0.5

@@ -25,7 +25,7 @@ from lock_manager.vendor.nodekit.lifecycle.set_aside import set_aside
 from lock_manager.vendor.nodekit.system import remedies
 from lock_manager.vendor.nodekit.system.data_dir import locked
 
-log = logging.getLogger("lock_manager.node.directory")
+log = logging.getLogger(__name__)
 
 _decode_report = msgspec.msgpack.Decoder(LogReport).decode
 

@@ -13,7 +13,7 @@ from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerState
 from lock_manager.vendor.nodekit.peers.handshake import LinkFailure
 
-log = logging.getLogger("lock_manager.node.repair")
+log = logging.getLogger(__name__)
 
 LOG_INTERVAL_S = 5.0
 HANDOVER_INTERVAL_S = 60.0  # The minimum time between two handovers for a rejecting member.
