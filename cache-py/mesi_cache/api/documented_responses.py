@@ -131,7 +131,6 @@ class NodeMetrics(msgspec.Struct):
         capacity: The maximum number of cached lines. Example: 1024
         states: The number of lines in each MESI state. Example: {"M": 2, "E": 1, "S": 4}
         latency_ms: The latencies of recent requests.
-        latency: The same as `latency_ms`.
         use_once: Values that arrived too late to be cached. Example: 0
         refetches: Writes that were sent again because their line was lost. Example: 0
         lease_waits: Times that this node waited for an unresponsive node's lease. Example: 0
@@ -177,7 +176,6 @@ class NodeMetrics(msgspec.Struct):
     capacity: int
     states: dict[str, int]
     latency_ms: Latencies
-    latency: Latencies
     use_once: int
     refetches: int
     lease_waits: int

@@ -85,7 +85,7 @@ class Diagnostics:
         """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
         usage, backups = self._memory.unsaved.usage, self._backup_status.state(now_ms())
-        counts, latency = self._machine.counts, self._metrics.latencies()
+        counts = self._machine.counts
         links, replication_count = peers.links, peers.replication_messages_sent
         return {
             "hits": counts.hits,
@@ -103,8 +103,7 @@ class Diagnostics:
             "lines": len(lines),
             "capacity": self._config.capacity,
             "states": {**owned, "S": len(lines) - sum(owned.values())},
-            "latency_ms": latency,
-            "latency": latency,  # An alias of latency_ms.
+            "latency_ms": self._metrics.latencies(),
             "use_once": counts.use_once,
             "refetches": counts.refetches,
             "lease_waits": counts.lease_waits,
