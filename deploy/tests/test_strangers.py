@@ -321,10 +321,8 @@ def test_command_reports_no_success(environment, root, import_path, service, com
         OK,
         Answer(409, b'{"error": "Conflict"}'),
         Answer(404, b'{"error": "Not found"}'),
-        # A follower of release 0.7.0 relays the response under its own name.
-        Answer(200, OK.body, (("Server", "lock_manager"), ("X-Forwarded-To", "http://leader"))),
     ],
-    ids=["ok", "conflict", "not-found", "relayed"],
+    ids=["ok", "conflict", "not-found"],
 )
 async def test_holder_renews_at_a_node(clusters, root, is_blocking, answer):
     name, cluster = new_name(), clusters["lock"]

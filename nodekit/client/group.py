@@ -9,7 +9,7 @@ from .delivery import Delivery
 from .failover import Limits
 from .messages import Request, Response
 from .monitor import NodeMonitor
-from .review import RELAYED_HEADER, Verdict, review_response
+from .review import Verdict, review_response
 from .settings import Settings
 from .streams import Event, read_events
 from .transport.transport import Exchange, Transport
@@ -69,11 +69,7 @@ class NodeGroup:
         if response is not None:
             node.is_direct = response.raw_headers.get(b"Server") == self._server_header
         if response is not None and (
-            (
-                node.is_direct
-                and response.status == 200
-                and RELAYED_HEADER not in response.raw_headers
-            )
+            (node.is_direct and response.status == 200)
             or (response.status not in AUTH_STATUSES and self.review(response) is None)
         ):
             now_s = attempt.progress_s

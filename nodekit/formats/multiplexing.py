@@ -38,8 +38,8 @@ class ClientFrame(msgspec.Struct, array_like=True, gc=False):
 
     Attributes:
         requests: New requests.
-        finished: The numbers of earlier requests that the client has abandoned, or whose
-            response it confirms. Abandoning a request has the effect of a disconnect.
+        finished: The numbers of earlier requests that the client has abandoned. Abandoning a
+            request has the effect of a disconnect.
     """
 
     requests: list[RequestEntry]
@@ -52,9 +52,7 @@ class NodeFrame(msgspec.Struct, array_like=True, gc=False):
     Attributes:
         server: The value of the `Server` header for these responses.
         responses: The responses.
-        to_confirm: The numbers of the responses whose arrival the client must confirm. Only nodes
-            up to release 0.7.0 list any. They take an unconfirmed grant back if its connection
-            times out.
+        to_confirm: Always empty. Frames are arrays, and release 0.8.0 expects this position.
         is_closing: Whether the node is stopping, so that the client should send no more requests.
     """
 

@@ -24,12 +24,9 @@ from nodekit.peers import connections, resolver
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
 from nodekit.peers.handshake import (
-    OUTDATED_PEER,
     Cause,
     Handshake,
     LinkFailure,
-    OutdatedPeerError,
-    decode_first_frame,
 )
 from nodekit.peers.proofs import LinkProofs
 from nodekit.system import tasks
@@ -257,33 +254,25 @@ async def test_server_without_the_link_path_is_identified_by_its_header(
         text = links.missing["two"].text
         await links.stop()
     assert reason in text
-    assert ("0.4.0" in text) == ("another program" in reason)
 
 
-@pytest.mark.parametrize("is_initiator_outdated", [True, False])
-async def test_node_of_0_4_0_is_rejected_with_both_remedies(
-    is_initiator_outdated: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("is_from_initiator", [True, False])
+async def test_incomplete_handshake_opens_no_link(
+    is_from_initiator: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = Peer("one"), Peer("two")
-    outdated, current = (one, two) if is_initiator_outdated else (two, one)
-    encode = outdated.links._encode_handshake
+    sender, receiver = (one, two) if is_from_initiator else (two, one)
+    encode = sender.links._encode_handshake
 
-    def encode_as_0_4_0(proofs: LinkProofs) -> bytes:
+    def encode_without_report(proofs: LinkProofs) -> bytes:
         fields = msgspec.msgpack.decode(encode(proofs))
-        del fields["directory"], fields["is_inquiry"], fields["next_proof"]
+        del fields["directory"]
         return msgspec.msgpack.encode(fields)
 
-    monkeypatch.setattr(outdated.links, "_encode_handshake", encode_as_0_4_0)
+    monkeypatch.setattr(sender.links, "_encode_handshake", encode_without_report)
     async with pair(one, two):
-        await wait_until(lambda: one.rejections)
-        assert one.links.peer_warnings() == [f"No link to {two.url}: {OUTDATED_PEER}."]
-    assert not current.up
-    assert "upgrade all nodes to 0.5.0 first, or stop all nodes" in caplog.text
-
-
-def test_rejection_from_0_4_0_is_reported_as_outdated() -> None:
-    with pytest.raises(OutdatedPeerError):
-        decode_first_frame(msgspec.msgpack.encode({"type": "refusal", "reason": "protocol 6 to 6"}))
+        await wait_until(lambda: "missing required field `directory`" in caplog.text)
+    assert not receiver.up
 
 
 async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

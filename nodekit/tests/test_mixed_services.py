@@ -50,4 +50,3 @@ async def test_each_node_names_its_service_and_that_of_its_peers(tmp_path: Path)
         address = f"--addr=127.0.0.1:{free_port()}"
         nodes["joiner"] = start_node(stack, tmp_path, "joiner", "lock-manager", address, flag)
         await nodes["joiner"].wait_log("cannot connect to a message-queue node")
-        assert not [name for name, node in nodes.items() if "0.4.0" in node.output()]

@@ -254,20 +254,6 @@ async def test_connection_that_times_out_does_not_disconnect_an_answered_request
         assert pair.node.disconnected == []
 
 
-async def test_client_confirms_the_responses_that_an_earlier_node_lists(monkeypatch):
-    async with connected() as pair:
-        task, _ = await pair.start_waiting()
-        (connection,) = pair.connections
-        (number,) = connection._in_flight
-        finished: list[int] = []
-        monkeypatch.setattr(connection, "_finish_request", finished.append)
-        response = (number, 200, (), "application/json", b"1")
-        connection.transport.write(encode_frame(NodeFrame(SERVICE, [response], [number], False)))
-        assert (await task).body == b"1"
-        await wait_until(lambda: finished == [number])
-        connection.abort()
-
-
 async def test_client_stays_on_plain_connections_if_the_server_rejects_the_preface():
     async def handle(request):
         return web.Response(body=b"1", headers={"Server": SERVICE})

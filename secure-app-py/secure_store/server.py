@@ -275,9 +275,7 @@ def running_tasks(
 ) -> Iterator[None]:
     """Run the tasks that watch the node's files and its peer, until the block ends."""
     config, keyring = node.config, database.keyring
-    inquiries = create_inquiries(
-        directory.lifecycle, node.tls, on_outdated_peer=directory.record_outdated_peer
-    )
+    inquiries = create_inquiries(directory.lifecycle, node.tls)
     tasks = [
         # A node that cannot reload these files would keep accepting a removed token.
         halting("reloading the tokens and policies", node.on_fatal).spawn(poll_access_files(node)),

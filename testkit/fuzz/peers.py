@@ -85,7 +85,7 @@ def seeds() -> Iterator[Case]:
     )
     clock = ClockReading(1_700_000_000_000, ClusterReading("t", 5, 1_700_000_000_000, 0, 0))
     hello = msgspec.Raw(CODEC.encode(_PEER_HELLO))
-    handshake = Handshake("fuzz", 1, 1, _PROOF, hello, 250, clock, directory)
+    handshake = Handshake("fuzz", 1, 1, _PROOF, hello, 250, clock, directory, is_inquiry=False)
     report = PeerReport(clock.wall_ms, clock.cluster, {"tokens": b"b"}, directory, ("", ""), True)
     pieces = [Piece(0, CODEC.encode(each)) for each in (handshake, batch[:4], report, batch[4:])]
     pieces.insert(2, Piece(0, b""))  # A heartbeat.

@@ -77,8 +77,6 @@ def sweep(arguments: argparse.Namespace) -> int:
     seed, failed_seeds = arguments.seed, []
     while seed == arguments.seed or time.monotonic() < deadline_s:
         scenario = generate(adapter_class, seed)
-        if arguments.release:
-            scenario = replace(scenario, is_prepared=False)  # 0.4.0 lacks the flag.
         if failure := find_failure(adapter_class, scenario):
             failed_seeds.append(seed)
             if arguments.shrink:

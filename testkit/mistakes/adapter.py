@@ -141,9 +141,9 @@ class Adapter(ABC):
         """Return whether a node has continued by itself after a loss, and reports that."""
         return False
 
+    @abstractmethod
     async def is_safe_to_stop(self, machine: Machine) -> bool:
-        """Return the verdict of `status --safe_to_stop`. By default, all nodes must be ready."""
-        return all([await self.find_unready_reason(each) is None for each in self.machines])
+        """Return the verdict of `status --safe_to_stop`."""
 
     # --- Mistakes and files ---
 

@@ -41,7 +41,6 @@ from mesi_cache.vendor.nodekit.http.json_body import convert_query
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
 from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
 from mesi_cache.vendor.nodekit.observability.logs import PacedLog
-from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
 MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may exceed it.
@@ -360,8 +359,6 @@ class Handlers:
     def peer_name(self, request: Request) -> None:
         """Return this node's member name and store to the coordinator that is admitting it."""
         check_secret(request, self._secret)
-        if self._service.membership.is_joining_outdated_cluster:  # It must not admit this node.
-            raise ApiError(409, "Nobody there wants to join", detail=OUTDATED_PEER)
         request.respond(
             msgspec.json.encode({"name": self._service.name, "store": self._service.store})
         )

@@ -163,8 +163,6 @@ def to_write_response(operation: Operation, row: Row) -> WriteResult | Unavailab
     if isinstance(operation, IncrExisting) and row.error == NOT_FOUND:
         return WriteResult(Outcome("absent", 0))
     if isinstance(operation, Incr | IncrExisting):
-        # A starting node of release 0.5.0 may reject an `IncrExisting` with another 409. That too
-        # has no effect, and makes the caller use compare-and-set.
         value = bytes(row.value) or None
         return WriteResult(Outcome("not_integer" if row.error else "done", row.version, value))
     return WriteResult(Outcome("mismatch" if row.error else "done", row.version))

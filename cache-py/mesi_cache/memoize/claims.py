@@ -25,8 +25,7 @@ RELEASED_TTL_S = 1.0  # Long enough for the waiting callers to read that the run
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     """The fields of a stored value that the protocol reads.
 
-    Clients of 0.7.0 and earlier read and write only the first two fields. Times are durations,
-    because the clocks of two processes may differ.
+    Times are durations, because the clocks of two processes may differ.
 
     Attributes:
         generation: The function's generation at the time of the claim.

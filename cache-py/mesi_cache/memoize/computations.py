@@ -42,7 +42,6 @@ import time
 import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import lru_cache
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
@@ -66,7 +65,6 @@ log = logging.getLogger(__name__)
 GENERATION_MARGIN_MS = 3_600_000  # A generation outlives its results by one or two of these.
 MAX_RESULT_BYTES = MAX_VALUE_BYTES
 MAX_AWAITED_CLAIMS = 2  # A caller runs the function itself once this many have left no result.
-MAX_TIMED_CLAIMS = 1_000
 RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 MAX_RERUN_CHECKS_PER_S = 500  # How often all callers together look for the result of a rerun.
 
@@ -128,8 +126,6 @@ class Computations:
         self._token_numbers = count()
         # An entry lasts as long as a caller or a run refers to it.
         self._by_token = weakref.WeakValueDictionary[str, _Computation]()
-        # A claim of 0.7.0 has no age, and each of its waiting callers may time out early.
-        self._first_seen_s = lru_cache(MAX_TIMED_CLAIMS)(lambda _token, _reruns: now_s())
         self._runs: set[_Run] = set()
         self._caller_count = 0
         # Runs outlive `close` and reconnect, so the last one calls this to close the connections.
@@ -250,7 +246,7 @@ class Computations:
         computation = self._by_token.get(token)
         if computation is None or computation.finished_run.done():
             computation = self._by_token[token] = _Computation()
-        known_s = computation.starts_s.get(claim.reruns) or self._first_seen_s(token, claim.reruns)
+        known_s = computation.starts_s.get(claim.reruns, math.inf)
         computation.starts_s[claim.reruns] = min(known_s, now_s() - claim.age_s)
         return computation
 

@@ -61,12 +61,6 @@ from mesi_cache.transport.wire import (
     VerifyResponse,
 )
 from mesi_cache.vendor.nodekit.peers.connections import LINK_ERRORS
-from mesi_cache.vendor.nodekit.peers.handshake import (
-    Cause,
-    LinkFailure,
-    OutdatedPeerError,
-    classify,
-)
 from mesi_cache.vendor.nodekit.peers.resolver import new_session
 from mesi_cache.vendor.nodekit.peers.secret_headers import secret_headers_for
 from mesi_cache.vendor.nodekit.system import remedies
@@ -122,7 +116,7 @@ class MembershipChanges:
         queries.serve(VerifyRequest, self._prepare_for_change)
         queries.serve(MembershipRequest, self._respond)
         self._list_versions: dict[str, int] = {}  # Of the latest list that each peer has sent.
-        self._join_failure: LinkFailure | None = None  # Of the latest join request.
+        self._join_failure = ""  # Why the latest join request has failed, if it has.
         self._joining_cluster = ""  # ID of the cluster that this node is joining.
         # Raises the version floor. None unless a peer has revealed that this node lost its disk.
         self._disk_loss_task: asyncio.Task[None] | None = None
@@ -167,15 +161,9 @@ class MembershipChanges:
         if not self._cluster and not self._config.join:
             return "This node has not finished joining: if this persists, restart it with --join"
         if not self._cluster:
-            failure = f": {self._join_failure.text}" if self._join_failure else ""
+            failure = f": {self._join_failure}" if self._join_failure else ""
             return f"Waiting to join through {', '.join(self._config.join)}{failure}"
         return "This node has left the cluster"
-
-    @property
-    def is_joining_outdated_cluster(self) -> bool:
-        """Whether `--join` leads to a node whose release is too old for a link."""
-        failure = self._join_failure
-        return not self._cluster and failure is not None and failure.cause is Cause.OUTDATED_PEER
 
     def on_up(self, hello: PeerHello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
@@ -633,45 +621,35 @@ class MembershipChanges:
         return replication.view.successor == successor or latest.names == successor.names
 
     async def _fetch_identity(self, url: str) -> _NameResponse:
-        """Request the member name and the store of the node at `url`.
-
-        Raises:
-            OutdatedPeerError: The node's release is too old. A join would begin and never complete,
-                because the two nodes cannot open a link.
-        """
+        """Request the member name and the store of the node at `url`."""
         async with await self._session(url) as session, session.get(url + PEER_NAME) as response:
             response.raise_for_status()
-            identity = msgspec.json.decode(await response.read(), type=_NameResponse)
-        if not identity.store:
-            raise OutdatedPeerError
-        return identity
+            return msgspec.json.decode(await response.read(), type=_NameResponse)
 
     async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
-        failures: dict[str, LinkFailure] = {}  # The latest one at each URL.
+        failures: dict[str, str] = {}  # The latest one at each URL.
         # If the member that had this address was the coordinator, no member sends the 409.
         signs_of_former_self = (_ADDRESS_IN_USE, _SILENT_COORDINATOR.format(self._config.url))
         while not self._cluster:
             for url in self._config.join:
                 try:
-                    await self._fetch_identity(url)
                     async with (
                         await self._session(url) as session,
                         session.post(url + PEER_JOIN, json={"addr": self._config.url}) as response,
                     ):
                         text = await response.text(errors="replace")
-                    reason = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
+                    failure = f"{response.status} {text[:MAX_QUOTED_CHARS]}"
                     if any(sign in text for sign in signs_of_former_self):
-                        reason += self._describe_replacement(url)
-                    failure = LinkFailure(Cause.MISCONFIGURED, reason)
+                        failure += self._describe_replacement(url)
                     if response.status in (HTTP_OK, HTTP_ACCEPTED):
                         break
                 except _REQUEST_ERRORS as e:
-                    failure = LinkFailure(classify(e).cause, str(e) or type(e).__name__)
+                    failure = str(e) or type(e).__name__
                 self._join_failure = failure
                 if failure != failures.get(url):
                     failures[url] = failure
-                    log.warning("cannot join through %s yet: %s", url, failure.text)
+                    log.warning("cannot join through %s yet: %s", url, failure)
             await asyncio.sleep(JOIN_RETRY_S)
 
     def _describe_replacement(self, member_url: str) -> str:
@@ -712,4 +690,4 @@ class _NameResponse(msgspec.Struct):
     """The body of a `/peer/name` response."""
 
     name: str
-    store: str = ""  # Release 0.4.0 and earlier omit it.
+    store: str

@@ -101,9 +101,8 @@ class NodeStats(msgspec.Struct, frozen=True):
     near_clients: int
     near_copies: int
     near_hits: int
-    # Release 0.6.0 sends neither of these fields, and ignores them.
-    clock_ms: float | None = None  # The node's monotonic clock.
-    disk_eviction_age_ms: float | None = None  # Since it last evicted for lack of disk space.
+    clock_ms: float  # The node's monotonic clock.
+    disk_eviction_age_ms: float | None  # Since it last evicted for lack of disk space.
 
 
 class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):

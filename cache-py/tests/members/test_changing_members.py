@@ -22,11 +22,9 @@ import pytest
 
 from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
-from mesi_cache.api.routes import Handlers
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.vendor.nodekit.peers.connections import PeerLinks
-from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full
@@ -187,32 +185,6 @@ def test_copied_data_directory_is_rejected(
         assert await a.call(a.cache.get("k0")) == "newer"
 
     workers.run(main, seed=2)
-
-
-@pytest.mark.parametrize("outdated_id", ["a", "d"])
-def test_join_does_not_begin_if_either_side_is_outdated(
-    workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outdated_id: str
-) -> None:
-    peer_name = Handlers.peer_name
-
-    def respond(handlers: Handlers, request: Any) -> None:
-        if handlers._service.status()["id"] == outdated_id:  # Release 0.4.0 omits the store.
-            request.respond(msgspec.json.encode({"name": handlers._service.name}))
-        else:
-            peer_name(handlers, request)
-
-    monkeypatch.setattr(Handlers, "peer_name", respond)
-
-    async def main(loop: StreamLoop) -> None:
-        a, _, _ = await start_cluster(workers, tmp_path)
-        d = await workers.start(node(tmp_path, "d", 4, join="http://127.0.0.1:1"), "d")
-        await until(lambda: OUTDATED_PEER in _not_ready_reason(d), "the join is refused")
-        status, body = await post_admin(a, 1, "/admin/join", addr="127.0.0.1:4")
-        assert (status, body["error"]) == (409, "Nobody there wants to join")
-        assert _status(a)["list"] == 1
-        await assert_all_keys_present(a)
-
-    workers.run(main, seed=1)
 
 
 def test_lost_member_is_removed_and_replaced(workers: Workers, tmp_path: Path) -> None:

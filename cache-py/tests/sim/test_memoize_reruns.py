@@ -232,23 +232,6 @@ def test_one_caller_takes_over_from_a_crashed_process(run):
     run(script)
 
 
-def test_hung_claim_of_an_earlier_release_is_rerun(run):
-    async def script(cluster):
-        source, cache = Source(0), cluster.client()
-        (function,) = source.clients(cluster, 1)
-        await function()
-        key = function.key()
-        claim = {"generation": (await cache.get(key))["generation"], "pending": "old-0"}
-        while True:
-            await cache.set(key, claim, ttl=CLAIM_TTL_S)
-            if await call_briefly(function):
-                break
-            assert source.now_s() < 60
-        assert source.starts_s == about([0, 30])
-
-    run(script)
-
-
 def test_renewal_is_restarted_after_an_error(run, monkeypatch):
     async def script(cluster):
         cluster.expected_errors = ("renew the claim",)

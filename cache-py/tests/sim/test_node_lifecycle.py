@@ -7,7 +7,6 @@ These tests run a sample of the generated mistakes. For more, run
 import asyncio
 import shutil
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -18,8 +17,6 @@ from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.directory.replication_file import stored_replication_file
-from mesi_cache.vendor.nodekit.peers import connections
-from mesi_cache.vendor.nodekit.peers.handshake import OUTDATED_PEER, OutdatedPeerError
 from mesi_cache.vendor.nodekit.system.sqlite import IOERR_CORRUPTFS
 from testkit.file_systems import placeholder_inodes, sqlite_error
 from testkit.mistakes.runner import run_scenario, run_seed
@@ -67,26 +64,6 @@ def test_start_that_an_earlier_release_recorded_reveals_an_old_copy(
         status, body = await cluster.request(member, "/readyz")
         assert status == (503 if is_outdated else 200)
         assert ("directory is outdated" in body.get("reason", "")) == is_outdated
-
-    simulate(tmp_path, script)
-
-
-def test_empty_node_forms_no_cluster_beside_an_outdated_peer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node that bootstrapped without backups would report all of its keys as absent."""
-
-    async def script(cluster: Servers) -> None:
-        _, member = await cluster.start(2)
-        (key,) = cluster.keys_at(member, 1)
-        member.erase()
-        monkeypatch.setattr(connections, "decode_first_frame", Mock(side_effect=OutdatedPeerError))
-        member.start()
-        await asyncio.sleep(5)
-        status, body = await cluster.request(member, "/readyz")
-        assert status == 503
-        assert OUTDATED_PEER in body["warnings"][-1]
-        assert (await cluster.request(member, f"/read?key={key}"))[0] == 503
 
     simulate(tmp_path, script)
 

@@ -10,13 +10,14 @@ from typing import Any
 from click.testing import CliRunner
 
 from lock_manager.cli.main import main
+from lock_manager.cli.quorums import find_quorums
+from lock_manager.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 from lock_support.simulated_cluster import HTTP_PORT, RAFT_PORT, SimulatedCluster, simulate
 from testkit.mistakes.adapter import Adapter, Layout
 from testkit.mistakes.steps import Nodes, Scenario
 from testkit.sim.machines import Machine
 
 UNAVAILABLE = (0, 307, 503)
-HAS_TOOLS = "doctor" in main.commands  # 0.4.0 has none.
 
 
 def doctor(machine: Machine, *options: str) -> Any:
@@ -35,9 +36,6 @@ def _addition(cluster: SimulatedCluster, machine: Machine) -> dict[str, str]:
 
 
 async def is_safe_to_stop(cluster: SimulatedCluster, machine: Machine) -> bool:
-    from lock_manager.cli.quorums import find_quorums
-    from lock_manager.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
-
     status, body = await cluster.request(machine, "/nodes")
     return status == 200 and not find_obstacles(machine.name, body["nodes"], find_quorums)
 
@@ -115,8 +113,6 @@ class LockAdapter(Adapter):
         assert doctor(machine, "--prepare", machine.name).exit_code == 0
 
     async def is_safe_to_stop(self, machine: Machine) -> bool:
-        if not HAS_TOOLS:
-            return await super().is_safe_to_stop(machine)
         return await is_safe_to_stop(self.cluster, machine)
 
     async def apply_remedies(self) -> None:

@@ -5,7 +5,6 @@ Each machine runs `server.serve`, with its HTTP servers, peer links, writer thre
 
 import asyncio
 import hashlib
-import inspect
 import json
 import logging
 import socket
@@ -21,7 +20,7 @@ import aiohttp
 from lock_manager import server
 from lock_manager.config import Config, parse
 from lock_manager.node.node import LockNode
-from lock_manager.storage import Owner, Store, StoreError, disk_reserve
+from lock_manager.storage import StoreError, disk_reserve
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.http.auth import Tokens
 from lock_support.client_threads import THREADS, simulated_threads
@@ -130,14 +129,7 @@ class SimulatedCluster:
         tokens_file = self.root / "tokens.json"
         tokens = Tokens.load(tokens_file, server.NAME) if tokens_file.exists() else None
         try:
-            arguments = [(sockets[0], sockets[1]), None, tokens]
-            if "store" in inspect.signature(server.serve).parameters:  # The source of 0.4.0.
-                addresses = str(config.raft_addr), str(config.public_http_addr)
-                owner = Owner(config.node_id, config.position, *addresses)
-                arguments.insert(
-                    0, Store.open(config.data_dir, owner, has_peers=len(config.peers) > 1)
-                )
-            return await server.serve(config, *arguments)
+            return await server.serve(config, (sockets[0], sockets[1]), None, tokens)
         except (StoreError, ConfigError) as error:
             self.refusals.append(str(error))
             return 2

@@ -308,6 +308,7 @@ def encode_delivery(subscription: Cid, response: Response) -> bytes:
 
 def encode_owners(node: str, owners: Sequence[str | None], max_frame_bytes: int) -> bytes:
     """Encode the item that reports this node's address and the owner of each partition."""
+    # Clients of 0.8.0 send `more` in an ack only if they have received `gathers_acks`.
     return msgspec.json.encode(
         {"node": node, "owners": owners, "max_frame_bytes": max_frame_bytes, "gathers_acks": True}
     )

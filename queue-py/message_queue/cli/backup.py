@@ -117,10 +117,6 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
             merger = PageMerger(spool)
             while True:
                 body = await cluster.request("GET", "/admin/backup", query=query)
-                if "copies" not in body:
-                    commands.fail(
-                        "the node runs release 0.4.0 or earlier: use the command of its release", 1
-                    )
                 page = msgspec.convert(body, BackupPage, str_keys=True)
                 for record in merger.add(page):
                     writer.write(record)

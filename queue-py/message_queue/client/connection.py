@@ -31,8 +31,8 @@ from message_queue.client._deadlines import TICK_S, Deadline, Ticker
 from message_queue.client.dialer import Dialer
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.flushing import FlushScheduler
-from message_queue.client.items import PendingRequest, Reply, StaleItem
-from message_queue.client.link import MAX_FRAME_BYTES, Link
+from message_queue.client.items import MAX_FRAME_BYTES, PendingRequest, Reply, StaleItem
+from message_queue.client.link import Link
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.nodes import Health
@@ -266,7 +266,7 @@ class StreamConnection:
         case, the caller continues with `request`.
         """
         route, future = self._routes[partition], self._loop.create_future()
-        if more and route.open_link is not None and route.open_link.gathers_acks:
+        if more:
             item["more"] = True
         item["cid"] = cid = self.next_cid()
         deadline = Deadline(self.ticker, self._loop.time() + SINGLE_ROUND_TIMEOUT_S)

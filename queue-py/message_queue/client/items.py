@@ -13,6 +13,8 @@ import msgspec
 from message_queue.client._deadlines import Deadline
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
+MAX_FRAME_BYTES = 512 * 1024  # For the client's own frames. A node may report a lower limit.
+
 
 class Reply(msgspec.Struct, gc=False):
     """An item from the node: a response, a delivery, a subscription's error, or the owners.
@@ -31,10 +33,9 @@ class Reply(msgspec.Struct, gc=False):
     """A receipt for all the messages of a delivery."""
     visibility_ms: int | None = None
     """The queue's lease duration, present if the subscription did not specify one."""
-    node: str | None = None
+    node: str = ""
     owners: list[str | None] | None = None
-    max_frame_bytes: int | None = None
-    gathers_acks: bool = False
+    max_frame_bytes: int = MAX_FRAME_BYTES
 
     @property
     def definite(self) -> bool:

@@ -33,6 +33,7 @@ from websockets.uri import WebSocketURI
 
 from message_queue.client._deadlines import TICK_S
 from message_queue.client.items import (
+    MAX_FRAME_BYTES,
     PendingRequest,
     Reply,
     decode_frame,
@@ -62,14 +63,12 @@ MAX_PING_INTERVAL_MS = 1000
 DEAD_AFTER_S = 10.0
 """How long a ping may stay without a response before the link is closed."""
 MAX_FRAME_ITEMS = 500
-MAX_FRAME_BYTES = 512 * 1024
 MAX_INCOMING_FRAME_BYTES = 64 << 20
 DISCONNECT_TIMEOUT_S = 1.0
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _TIME_BYTES = 8
 _GREETING_BYTES = len(b"HTTP/1.1 101")
-_OUTDATED_NODE = "the node runs release 0.4.0 or earlier: upgrade it, or use its release's client"
-_NO_SUBPROTOCOL = f"a proxy has removed the Sec-WebSocket-Protocol header, or {_OUTDATED_NODE}"
+_NO_SUBPROTOCOL = "a proxy has removed the Sec-WebSocket-Protocol header"
 
 # At the debug level, `websockets` would log the Authorization header and the message bodies.
 _protocol_log = logging.Logger(__name__, logging.CRITICAL)
@@ -101,7 +100,6 @@ class Link(Receiver):
         address: The address by which the cluster knows the node.
         owners: The address of each partition's owner, or None where the node knows no owner.
         max_frame_bytes: The node's limit on a frame.
-        gathers_acks: Whether the node accepts `more` in an ack. Release 0.7.0 does not.
         pending: The requests that await a response, by `cid`, oldest first.
         subscriptions: The subscriptions on this link, by `cid`.
         close_code: The code with which the node closed the connection, if it did.
@@ -115,7 +113,6 @@ class Link(Receiver):
         self.address = ""
         self.owners: list[str | None] = []
         self.max_frame_bytes = MAX_FRAME_BYTES
-        self.gathers_acks = False
         self.pending: dict[int, PendingRequest] = {}
         self.subscriptions: dict[int, Subscription] = {}
         self.is_late = self.is_lost = False
@@ -390,11 +387,7 @@ class Link(Receiver):
         self._listener.on_items(self, other_items)
 
     def _on_owners(self, item: Reply, owners: list[str | None]) -> None:
-        if item.node is None or item.max_frame_bytes is None:
-            self._fail(ConnectionAbortedError(0, _OUTDATED_NODE))
-            return
         self.address, self.owners, self.max_frame_bytes = item.node, owners, item.max_frame_bytes
-        self.gathers_acks = item.gathers_acks
         if self._opened.done():
             self._listener.on_change(self)
         else:

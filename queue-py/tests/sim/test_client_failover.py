@@ -10,7 +10,6 @@ import pytest
 
 from message_queue.api import frames
 from message_queue.client import OutcomeUnknown, QueueClient, QueueError, Unavailable, dialer
-from message_queue.vendor.nodekit.formats.json_codec import encode
 from queue_support.sim.client_world import World, simulate
 from queue_support.sim.full_node import Machine
 
@@ -249,27 +248,16 @@ def test_unrepeatable_produce_fails_soon_if_its_node_is_silent(tmp_path: Path) -
     simulate(1, tmp_path, scenario, initial_nodes=3)
 
 
-@pytest.mark.parametrize(
-    ("name", "replacement"),
-    [
-        ("SUBPROTOCOL", "unknown"),
-        ("encode_owners", lambda node, owners, _: encode({"node": node, "owners": owners})),
-    ],
-)
-def test_outdated_node_is_not_used(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, replacement: object
-) -> None:
-    """Such a node ignores the subprotocol, or reports no limit on a frame."""
-
+def test_missing_subprotocol_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
         async def work() -> None:
             async with world.client(timeout=2) as client:
-                with pytest.raises(Unavailable, match=r"release 0\.4\.0 or earlier"):
+                with pytest.raises(Unavailable, match="a proxy has removed"):
                     await client.produce("jobs", 1)
 
         await world.program().run(work())
 
-    monkeypatch.setattr(frames, name, replacement)
+    monkeypatch.setattr(frames, "SUBPROTOCOL", "unknown")
     simulate(1, tmp_path, scenario)
 
 

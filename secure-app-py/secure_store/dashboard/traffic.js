@@ -14,9 +14,9 @@ export class Traffic {
   #history = new History();
   #scope = "";
 
-  /** Record the latest states of the nodes that are reporting. A node of release 0.6.0 sends no counters. */
+  /** Record the latest states of the nodes that are reporting. */
   record({ local, peer }) {
-    const states = peer?.counters ? [local, peer] : [local];
+    const states = peer ? [local, peer] : [local];
     this.#scope = states.length > 1 ? "Both nodes" : `${local.id} only`;
     this.#history.record(Object.fromEntries(states.map(({ id, counters, clock_ms: clockMs }) => [id, { counters, clockMs }])));
   }

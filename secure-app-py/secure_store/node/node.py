@@ -252,7 +252,6 @@ class StoreNode:
             access_digests=AccessDigests(access_files).current,
             lifecycle=directory.lifecycle,
             suspension=lambda: state.standing.suspension,
-            on_outdated_peer=directory.record_outdated_peer,
         )
 
     def start_background_tasks(self) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection
 from functools import partial
 
-from secure_store.transport.link import PEER_PATH, PEER_SERVICE, check_pin, indicates_outdated_peer
+from secure_store.transport.link import PEER_PATH, PEER_SERVICE, check_pin
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.lifecycle.gate import Inquiries
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
@@ -18,15 +18,8 @@ def create_inquiries(
     urls: Collection[str] = (),
     service: str = PEER_SERVICE,
     path: str = PEER_PATH,
-    *,
-    on_outdated_peer: Callable[[], None] = lambda: None,
 ) -> Inquiries:
     """Return inquiries that accept only the certificates that `tls` pins."""
-
-    def on_attempt_ended(error: Exception) -> None:
-        if indicates_outdated_peer(error):
-            on_outdated_peer()
-
     return Inquiries(
         lifecycle,
         service,
@@ -34,7 +27,6 @@ def create_inquiries(
         path=path,
         client_ssl=lambda: tls.current.client,
         authenticate=partial(check_pin, tls),
-        on_attempt_ended=on_attempt_ended,
     )
 
 

@@ -39,12 +39,7 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.vendor.nodekit.peers.handshake import (
-    OUTDATED_PEER,
-    SELF_CONNECTION,
-    OutdatedPeerError,
-    classify,
-)
+from secure_store.vendor.nodekit.peers.handshake import SELF_CONNECTION, classify
 from secure_store.vendor.nodekit.peers.resolver import new_session
 
 log = logging.getLogger(__name__)
@@ -54,8 +49,6 @@ PEER_SERVICE = "secure-store"
 PEER_PATH = "/peer/stream"
 PROTOCOL_VERSION = 5
 CONNECTION_BROKEN = "the connection breaks"  # The peer closed it without giving a reason.
-# Release 0.1.0 uses a WebSocket, so its connections fail before the handshake.
-_SPEAKS_FIRST_PROTOCOL = f"speaks the protocol of another release: {OUTDATED_PEER}"
 MAX_REJECTED_HOSTS = 64  # How many hosts' certificate errors are remembered.
 CLOSE_TIMEOUT_S = 0.5  # Time to flush a closing link.
 PROBE_INTERVAL_S = 0.5
@@ -120,8 +113,7 @@ class ReplicationLinks:
 
     While `is_full()` returns True, this node rejects its primary and reports a full disk. While
     `is_slow()` does, it keeps an open link but rejects new ones. So does a reason from
-    `suspension()`. `on_outdated_peer` is called for each handshake with a node of release 0.4.0 or
-    earlier.
+    `suspension()`.
     """
 
     def __init__(
@@ -138,9 +130,7 @@ class ReplicationLinks:
         access_digests: Callable[[], dict[str, bytes]] = dict,
         lifecycle: Lifecycle | None = None,
         suspension: Callable[[], str] = str,
-        on_outdated_peer: Callable[[], None] = lambda: None,
     ) -> None:
-        self._on_outdated_peer = on_outdated_peer
         self._suspension = suspension
         self._is_slow = is_slow
         self._is_full = is_full
@@ -162,7 +152,6 @@ class ReplicationLinks:
             on_up=self._on_link_up,
             on_down=self._on_link_down,
             on_batch=self._on_batch,
-            on_outdated_peer=self._report_outdated_peer,
             diagnose=self._diagnose,
             name_of=lambda _: PEER_NAME,
             cluster_clock=clock,
@@ -246,11 +235,7 @@ class ReplicationLinks:
                 error.details["detail"] = self._certificate_errors[host]
             raise error
         self._certificate_errors.pop(host, None)
-        is_upgraded = not self._is_stopped
-        if request.headers.get("Upgrade") != connections.UPGRADE:
-            is_upgraded = False
-            self._monitor.reason = f"the node from {host} {_SPEAKS_FIRST_PROTOCOL}"
-            self._on_outdated_peer()
+        is_upgraded = not self._is_stopped and request.headers.get("Upgrade") == connections.UPGRADE
         try:
             return await self._links.accept(request)
         finally:
@@ -298,10 +283,6 @@ class ReplicationLinks:
         self._on_down(info.number)
 
     # Diagnosing connection failures
-
-    def _report_outdated_peer(self) -> None:
-        self._monitor.reason = OUTDATED_PEER
-        self._on_outdated_peer()
 
     async def _diagnose(self, url: str, error: Exception) -> None:
         """Find out why a connection attempt failed, and report it.
@@ -392,12 +373,6 @@ def _unmap_ipv4(host: str) -> str:
     return str(mapped or host)
 
 
-def indicates_outdated_peer(error: Exception) -> bool:
-    """Return whether a connection attempt has reached a node of release 0.4.0 or earlier."""
-    is_first_release = isinstance(error, connections.UpgradeError) and error.status == "400"
-    return is_first_release or isinstance(error, OutdatedPeerError)
-
-
 def describe_connection_error(e: Exception) -> str:
     """Describe a connection error, or return "" if only the peer knows the cause.
 
@@ -406,8 +381,6 @@ def describe_connection_error(e: Exception) -> str:
     match e:
         case connections.UpgradeError(status="403"):
             return ""
-        case connections.UpgradeError(status="400"):
-            return f"it {_SPEAKS_FIRST_PROTOCOL}"
         case connections.UpgradeError():
             return f"no node of this store answers there (HTTP {e.status})"
         case connections.HandshakeError() if (

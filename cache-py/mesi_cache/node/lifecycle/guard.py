@@ -55,7 +55,6 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.peers import PeerHello, Peers, Rejection
 from mesi_cache.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
-from mesi_cache.vendor.nodekit.peers.handshake import Cause
 
 RESPONSE_TIMEOUT_S = 2.0  # How long a starting member waits for a peer that is connected.
 POLL_INTERVAL_S = 0.2
@@ -235,8 +234,6 @@ class DirectoryGuard(OpenDirectoryFacts):
 
     def _find_remnant(self) -> bool:
         """Return whether a remnant of an earlier cluster would keep a new one from serving."""
-        if self._peers.describe_rejections(Cause.OUTDATED_PEER):
-            return True  # That peer sends no report, but may have the cluster's data.
         # A new cluster would inherit the list, and wait for a member that has lost its name.
         return self._holders().lists_joined_member or any(
             peer.condition is Condition.INCOMPLETE

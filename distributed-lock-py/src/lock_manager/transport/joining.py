@@ -13,7 +13,6 @@ import msgspec
 
 from lock_manager.config import Config
 from lock_manager.vendor.nodekit.peers.connections import Link, PeerLinks, UpgradeError
-from lock_manager.vendor.nodekit.peers.handshake import OUTDATED_PEER
 from lock_manager.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -21,11 +20,7 @@ log = logging.getLogger(__name__)
 JOIN_PATH = "/raft/join"
 JOIN_TIMEOUT_S = 30.0  # The leader may have to commit several entries.
 _SERVICE = "lock_manager"
-# Without `JOIN_PATH` there is no handshake, so an outdated node looks like a wrong port.
-_NO_JOIN_ROUTE = (
-    "this port admits no nodes. Name a lock manager by its address in --peers. If the address is "
-    f"correct, note that {OUTDATED_PEER}"
-)
+_NO_JOIN_ROUTE = "this port admits no nodes. Name a lock manager by its address in --peers"
 
 
 class JoinRequest(msgspec.Struct, frozen=True):

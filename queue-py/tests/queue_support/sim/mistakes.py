@@ -8,6 +8,8 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from message_queue.cli.main import main
+from message_queue.cli.quorums import find_quorums
+from message_queue.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
 from queue_support.sim.servers import Server, ServerCluster, keep_inodes, simulate
 from testkit.mistakes.adapter import Adapter, Layout
 from testkit.mistakes.steps import Nodes, Scenario
@@ -101,11 +103,6 @@ class QueueAdapter(Adapter):
         return "--accept_data_loss" in " ".join(warnings)
 
     async def is_safe_to_stop(self, machine: Server) -> bool:
-        if "doctor" not in main.commands:  # Release 0.4.0 has only `/readyz`.
-            return await super().is_safe_to_stop(machine)
-        from message_queue.cli.quorums import find_quorums
-        from message_queue.vendor.nodekit.lifecycle.safe_to_stop import find_obstacles
-
         rows = (await self.cluster.call("GET", "/nodes", via=machine))["nodes"]
         ring = await self.cluster.call("GET", "/ring", via=machine)
         return not find_obstacles(machine.name, rows, partial(find_quorums, ring))

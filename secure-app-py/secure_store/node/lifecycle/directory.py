@@ -38,7 +38,6 @@ from secure_store.vendor.nodekit.lifecycle.decision import find_duplicate
 from secure_store.vendor.nodekit.lifecycle.directory import DirectoryFacts, OpenDirectoryFacts
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
-from secure_store.vendor.nodekit.peers.handshake import OUTDATED_PEER
 
 DUPLICATE = "Another process runs as this node"
 
@@ -46,7 +45,6 @@ DUPLICATE = "Another process runs as this node"
 class Obstacle(Enum):
     """The problems of the pair's setup for which a node waits. See `Gap` for those of its data."""
 
-    OLD_RELEASE = f"The other node is refused, because {OUTDATED_PEER}"
     UNCONFIRMED_ORDER = (
         "The node is waiting for {url}. Start that node, and check that the two trust each other's "
         "certificates"
@@ -66,7 +64,6 @@ class Directory(DirectoryFacts):
     Attributes:
         lifecycle: The directory's state.
         stored: The latest inspection.
-        has_outdated_peer: See `record_outdated_peer`.
         has_met_peer: Whether the peer has responded to an inquiry of the running node.
         sighted_seq: The last decided record with which any process has seen this node while it is
             not intact.
@@ -84,7 +81,7 @@ class Directory(DirectoryFacts):
             chooses_cluster_id=False,
         )
         self.stored = StoredData(Inspection(Condition.UNREADABLE))
-        self.has_outdated_peer = self.has_met_peer = False
+        self.has_met_peer = False
         self.sighted_seq = 0
         self._order_problem: Obstacle | None = None  # See `confirm_peer_order`.
         # The state, the peer's report and the required record in the latest call of `compare`.
@@ -97,7 +94,7 @@ class Directory(DirectoryFacts):
 
     def may_bootstrap(self) -> bool:
         """Return whether the flags and the peer allow a new cluster."""
-        return not (self.config.primary or self._order_problem or self.has_outdated_peer)
+        return not (self.config.primary or self._order_problem)
 
     def members(self) -> list[str]:
         """Return the members according to the commit marker."""
@@ -126,9 +123,9 @@ class Directory(DirectoryFacts):
     ) -> Gap | Obstacle | None:
         """Return why a node with this state and log cannot be repaired now, or None if it can."""
         peer = find_peer(reports)
-        if self.has_outdated_peer or self._order_problem:
+        if self._order_problem:
             self._comparison = state, peer, 0
-            return Obstacle.OLD_RELEASE if self.has_outdated_peer else self._order_problem
+            return self._order_problem
         for report in reports:
             if (sighting := report.sightings.get(self.config.node_id)) is not None:
                 self.sighted_seq = max(self.sighted_seq, sighting.position)
@@ -181,23 +178,6 @@ class Directory(DirectoryFacts):
                 self._order_problem = Obstacle.DIFFERENT_ORDER
         self.lifecycle.refresh()
         return self._order_problem is None
-
-    def record_outdated_peer(self) -> None:
-        """Keep an empty node from bootstrapping beside a peer of release 0.4.0 or earlier.
-
-        Such a peer sends no report, but may have a cluster. The rule still applies while that peer
-        is stopped for its upgrade, and ends with its first report.
-        """
-        if not self.has_outdated_peer:
-            self.has_outdated_peer = True
-            self.lifecycle.refresh()
-
-    def check_outdated_peer(self) -> bool:
-        """Return whether the peer is known to be outdated, and forget that once it has reported."""
-        if self.has_outdated_peer and self.peer is not None:
-            self.has_outdated_peer = False
-            self.lifecycle.refresh()
-        return self.has_outdated_peer
 
     # Messages
 
@@ -302,10 +282,9 @@ class OpenDirectory(OpenDirectoryFacts):
     def inquiry_urls(self) -> list[str]:
         """Return the peer's URL while no link would bring the report that this node needs."""
         directory, state = self._directory, self._state
-        has_outdated_peer = directory.check_outdated_peer()
         if self._is_closed or state.needs_link or state.session:
             return []
-        directory.has_met_peer |= directory.peer is not None or has_outdated_peer
+        directory.has_met_peer |= directory.peer is not None
         is_settled = directory.has_met_peer or state.last_contact_ms is not None
         is_waiting = self.lifecycle.condition is Condition.EMPTY or directory.standing().suspension
         return directory.peer_urls(state.durable) if is_waiting or not is_settled else []
@@ -355,7 +334,7 @@ class OpenDirectory(OpenDirectoryFacts):
         lifecycle = self.lifecycle
         is_new = lifecycle.condition is Condition.EMPTY and lifecycle.state is State.WAITING
         has_known_cluster = any(peer.cluster_id for peer in lifecycle.running_peers())
-        if is_new and not (has_known_cluster or self._directory.has_outdated_peer):
+        if is_new and not has_known_cluster:
             return None
         return lifecycle.not_ready_reason
 

@@ -86,9 +86,7 @@ class Startup:
         self._keyring = keyring
         self._tls = tls = Tls(self._config)
         self._known_damage = known_damage
-        self._inquiries = create_inquiries(
-            self._lifecycle, tls, on_outdated_peer=directory.record_outdated_peer
-        )
+        self._inquiries = create_inquiries(self._lifecycle, tls)
 
     async def run(
         self, listening_socket: socket.socket, witness_tls: Tls | None, stop: asyncio.Event
@@ -152,8 +150,6 @@ class Startup:
 
     def _is_usable(self, lifecycle: Lifecycle) -> bool:
         """Return whether to proceed. An outdated node opens, so that it can be promoted."""
-        if self._directory.check_outdated_peer() and lifecycle.condition is Condition.EMPTY:
-            return False
         if len(self._config.peers) > 1 and not self._directory.confirm_peer_order():
             return False
         if lifecycle.condition is Condition.DAMAGED:
