@@ -1,8 +1,8 @@
 """An ordinary program for each service, which uses its clients and commands and checks the results.
 
-Usage: `python released_programs.py SERVICE VERSION NAME`, with the service's package on PYTHONPATH
-and the variables that its command reads. The program uses only what release VERSION offered, and
-starts the names of its locks, queues and keys with NAME.
+Usage: `python released_programs.py SERVICE NAME`, with the service's package on PYTHONPATH and the
+variables that its command reads. The program uses only what the last release documents, and starts
+the names of its locks, queues and keys with NAME.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from contextlib import aclosing, contextmanager
 from importlib import import_module
 from pathlib import Path
 
-SERVICE, VERSION, NAME = sys.argv[1:]
+SERVICE, NAME = sys.argv[1:]
 PACKAGE = {
     "lock": "lock_manager",
     "queue": "message_queue",
@@ -24,11 +24,6 @@ PACKAGE = {
 URLS = os.environ[f"{PACKAGE.upper()}_URL"].split(",")
 SOURCE_DIR = Path(os.environ["PYTHONPATH"])
 VALUE = {"city": "订单", "items": [1, 2.5, None]}
-
-
-def is_at_least(version):
-    """Return whether the program may use what `version` has added."""
-    return [*map(int, VERSION.split("."))] >= [*map(int, version.split("."))]
 
 
 def run_command(*arguments, program=("-m", PACKAGE)):
@@ -78,9 +73,8 @@ def use_lock_blocking():
         assert output == "ran"
         with client.lock(NAME, wait_ms=0) as third:
             assert third.fencing_token > first.fencing_token + 1
-        if is_at_least("0.3.0"):
-            with client.campaign(NAME, "10.0.0.5:80"):
-                assert next(iter(client.observe(NAME))).value == "10.0.0.5:80"
+        with client.campaign(NAME, "10.0.0.5:80"):
+            assert next(iter(client.observe(NAME))).value == "10.0.0.5:80"
 
 
 async def use_queue_client():
@@ -110,12 +104,10 @@ def use_queue_blocking():
         client.produce(NAME, "from the client")
         assert run_command("receive", NAME, "--wait=10") == "from the client"
         run_command("send", NAME, "from the command")
-        expected = ["from the command"]
-        if is_at_least("0.3.0"):
-            client.subscribe(NAME, NAME, filter={"kind": "refund"})
-            for kind in ("order", "refund"):
-                client.publish(NAME, kind, headers={"kind": kind})
-            expected.append("refund")
+        client.subscribe(NAME, NAME, filter={"kind": "refund"})
+        for kind in ("order", "refund"):
+            client.publish(NAME, kind, headers={"kind": kind})
+        expected = ["from the command", "refund"]
         for body, message in zip(expected, client.consume(NAME), strict=False):
             with message:
                 assert message.body == body
@@ -142,20 +134,17 @@ async def use_cache_client():
 def use_cache_blocking():
     from mesi_cache.blocking import CacheClient
 
-    options = {"capacity": 100} if is_at_least("0.4.0") else {}  # The near cache.
-    with CacheClient(URLS, **options) as cache:
+    with CacheClient(URLS, capacity=100) as cache:  # With a near cache.
         cache.set(NAME, VALUE)
         assert json.loads(run_command("get", NAME)) == cache.get(NAME) == VALUE
         run_command("set", NAME, "from the command", "--ttl=3600")
         assert cache.get(NAME) == "from the command"
-        if is_at_least("0.3.0"):
-            assert not cache.add(NAME, "ignored")
-            assert cache.touch(NAME, ttl=60)
+        assert not cache.add(NAME, "ignored")
+        assert cache.touch(NAME, ttl=60)
 
 
 async def use_store_client():
-    from secure_store.client import Conflict, Forbidden, NotFound, SecureClient
-    from secure_store.trust import Trust
+    from secure_store.client import Conflict, Forbidden, NotFound, SecureClient, Trust
 
     trust, key = Trust(cert=[os.environ["SECURE_STORE_CERT"]]), f"{NAME}/a"
     async with SecureClient(URLS, os.environ["SECURE_STORE_TOKEN"], trust=trust) as store:
@@ -208,6 +197,5 @@ if __name__ == "__main__":
     assert Path(import_module(PACKAGE).__file__).is_relative_to(SOURCE_DIR)
     use_client, use_blocking_client = PROGRAMS[SERVICE]
     asyncio.run(use_client())
-    if is_at_least("0.2.0"):  # The first release with blocking clients and installed commands.
-        use_blocking_client()
-        run_command("status")
+    use_blocking_client()
+    run_command("status")

@@ -72,7 +72,7 @@ async def read_statuses(cluster: Cluster, service: str) -> list[Any]:
 
 
 class LockFiles:
-    """A Raft snapshot on each node. Its field `supported_rules` differs from that of 0.7.0."""
+    """A Raft snapshot on each node."""
 
     def __init__(self) -> None:
         self.first_index = 0  # The current code has written each snapshot beyond this index.

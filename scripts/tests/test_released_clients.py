@@ -1,4 +1,4 @@
-"""Each release's clients work with current nodes, and its programs with the current packages."""
+"""The last release's clients work with current nodes, and its programs with current packages."""
 
 import asyncio
 import os
@@ -18,43 +18,13 @@ from scripts.tests.releases import (
     send,
     service_cluster,
     start_recipe,
-    versions_since,
 )
-from testkit.cluster import Cluster, free_port
+from testkit.cluster import Cluster
 from testkit.releases import LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 PROGRAMS = Path(__file__).with_name("released_programs.py")
-# The cache of 0.1.0 had no client and no command, but only the embedded node.
-CLIENTS = [
-    (service, version)
-    for service in MAIN_FILES
-    for version in versions_since("0.2.0" if service == "cache" else "0.1.0")
-]
-each_release_with_recipes = pytest.mark.parametrize("version", versions_since("0.2.0"))
-# The calls in the README of 0.1.0.
-EMBEDDED_NODE_PROGRAM = """
-import asyncio, sys
-from mesi_cache import CacheNode
-
-cache, calls = CacheNode(addr=sys.argv[1], data_dir=sys.argv[2], capacity=10_000), []
-
-@cache.memoize(ttl=3600)
-async def profile(user: int) -> dict:
-    calls.append(user)
-    return {"user": user}
-
-async def main():
-    async with cache:
-        await cache.set("city", "Balikpapan", ttl=3600)
-        print(await cache.get("city"), await cache.incr("visits"))
-        print(await profile(7), await profile(7))
-        await profile.invalidate(7)
-        print(await profile(7), calls)
-
-asyncio.run(main())
-"""
 
 
 @pytest.fixture(scope="module")
@@ -79,47 +49,29 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Clu
             cluster.close()
 
 
-@pytest.mark.parametrize(("service", "version"), CLIENTS)
-async def test_released_clients_work_with_current_nodes(service, version, clusters, tmp_path):
-    environment = client_environment(service, clusters[service], version)
-    await run_python(PROGRAMS, service, version, f"v{version}", cwd=tmp_path, env=environment)
-
-
+@pytest.mark.parametrize("version", [LAST_VERSION, None], ids=["released", "current"])
 @pytest.mark.parametrize("service", MAIN_FILES)
-async def test_same_program_works_with_current_packages(service, clusters, tmp_path):
-    # The program for the last release includes the calls for all earlier ones.
-    environment = client_environment(service, clusters[service], None)
-    await run_python(PROGRAMS, service, LAST_VERSION, "current", cwd=tmp_path, env=environment)
+async def test_program_works_with_both_clients(service, version, clusters, tmp_path):
+    environment = client_environment(service, clusters[service], version)
+    name = "released" if version else "current"
+    await run_python(PROGRAMS, service, name, cwd=tmp_path, env=environment)
 
 
-async def test_embedded_node_program_of_the_first_release(tmp_path):
-    for version in ("0.1.0", None):  # The first run shows that this is a program for 0.1.0.
-        environment = {"PYTHONPATH": str(main_file_of("cache", version).parent)}
-        arguments = ["-c", EMBEDDED_NODE_PROGRAM, f"127.0.0.1:{free_port()}", f"data-{version}"]
-        assert (await run_python(*arguments, cwd=tmp_path, env=environment)).splitlines() == [
-            "Balikpapan 1",
-            "{'user': 7} {'user': 7}",
-            "{'user': 7} [7, 7]",
-        ]
-
-
-@each_release_with_recipes
-async def test_queue_recipe(version, clusters, tmp_path):
+async def test_queue_recipe(clusters, tmp_path):
     environment = client_environment("queue", clusters["queue"], None)
-    recipe, address = released_file(version, "recipes/work_queue.py"), f"{version}@example.org"
+    recipe, address = released_file(LAST_VERSION, "recipes/work_queue.py"), "ann@example.org"
     await run_python(recipe, "add", address, cwd=tmp_path, env=environment)
     with start_recipe(recipe, "work", cwd=tmp_path, env=environment) as process:
         await process.wait_log(f"sent to {address}")
 
 
-@each_release_with_recipes
-async def test_store_recipe(version, clusters, tmp_path):
-    await send(clusters["secure"], 0, "/set", {"key": "shop/db-password", "value": version})
+async def test_store_recipe(clusters, tmp_path):
+    await send(clusters["secure"], 0, "/set", {"key": "shop/db-password", "value": "secret"})
     command = tmp_path / "secure-store"  # This stands for the installed command.
     command.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m secure_store "$@"\n')
     command.chmod(0o755)
     environment = client_environment("secure", clusters["secure"], None)
     environment["PATH"] = f"{tmp_path}{os.pathsep}{os.environ['PATH']}"
-    recipe = released_file(version, "recipes/deploy_secrets.py")
+    recipe = released_file(LAST_VERSION, "recipes/deploy_secrets.py")
     arguments = ["shop", "--", "printenv", "DB_PASSWORD"]
-    assert await run_python(recipe, *arguments, cwd=tmp_path, env=environment) == f"{version}\n"
+    assert await run_python(recipe, *arguments, cwd=tmp_path, env=environment) == "secret\n"

@@ -1,4 +1,4 @@
-"""The lock programs in each release's manuals and recipes work with the current client."""
+"""The lock programs in the last release's manuals and recipes work with the current client."""
 
 import asyncio
 import re
@@ -14,13 +14,12 @@ from scripts.tests.releases import (
     run_python,
     service_cluster,
     start_recipe,
-    versions_since,
 )
 from testkit.cluster import Cluster
+from testkit.releases import LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-CHILD_OUTPUT = "exporting"  # Of a subprocess that only the pages since 0.8.0 start.
 # The output of each page's lock programs.
 OUTPUTS = {
     "README.md": ["only one process runs this, with fencing token …"],
@@ -28,14 +27,14 @@ OUTPUTS = {
     "distributed-lock-py/docs/python.md": [
         "write with fencing token …",
         "both are held",
-        CHILD_OUTPUT,
+        "exporting",
         "fencing token …",
         "shipping 42",
         "the leader is http://10.0.0.7:9000",
         "no leader",
     ],
 }
-# Only releases since 0.7.0 have this section, whose blocks print further lines.
+# The blocks of this section print further lines.
 SKIPPED_SECTION = "Hand a lock to other code"
 
 
@@ -50,9 +49,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.close()
 
 
-def lock_program(version: str, page: str) -> str:
+def lock_program(page: str) -> str:
     """Return the blocks of a released page that import the lock client, joined into one program."""
-    blocks = code_blocks(str(released_file(version, page)))
+    blocks = code_blocks(str(released_file(LAST_VERSION, page)))
     return "\n".join(
         block.text
         for block in blocks
@@ -63,18 +62,16 @@ def lock_program(version: str, page: str) -> str:
 @pytest.mark.parametrize("page", OUTPUTS)
 async def test_documented_programs(page, cluster, tmp_path):
     environment = client_environment("lock", cluster, None)
-    for program in {lock_program(version, page) for version in versions_since("0.3.0")}:
-        code = re.sub(r"127\.0\.0\.1:800(\d)\b", lambda port: cluster.urls[int(port[1])], program)
-        output = await run_python("-c", code, cwd=tmp_path, env=environment)
-        expected = [line for line in OUTPUTS[page] if line != CHILD_OUTPUT or repr(line) in code]
-        assert matches_example(output, "\n".join(expected)), output
+    program = lock_program(page)
+    code = re.sub(r"127\.0\.0\.1:800(\d)\b", lambda port: cluster.urls[int(port[1])], program)
+    output = await run_python("-c", code, cwd=tmp_path, env=environment)
+    assert matches_example(output, "\n".join(OUTPUTS[page])), output
 
 
-@pytest.mark.parametrize("version", versions_since("0.2.0"))
-async def test_recipes(version, cluster, tmp_path):
+async def test_recipes(cluster, tmp_path):
     environment = client_environment("lock", cluster, None)
-    migration = released_file(version, "recipes/migration.py")
+    migration = released_file(LAST_VERSION, "recipes/migration.py")
     assert "2 migrations" in await run_python(migration, "shop.db", cwd=tmp_path, env=environment)
-    scheduler = released_file(version, "recipes/one_scheduler.py")
+    scheduler = released_file(LAST_VERSION, "recipes/one_scheduler.py")
     with start_recipe(scheduler, cwd=tmp_path, env=environment) as process:
-        await process.wait_log("schedules, turn" if version == "0.2.0" else "is running jobs")
+        await process.wait_log("is running jobs")

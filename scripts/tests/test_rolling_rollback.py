@@ -74,7 +74,7 @@ class LockTraffic(Traffic):
 
 
 class QueueTraffic(Traffic):
-    """Batches of jobs for a worker whose acks have a field that 0.7.0 rejects."""
+    """Batches of jobs for a worker whose acks overlap with its jobs."""
 
     QUEUES = tuple(f"traffic-{number}" for number in range(6))
 

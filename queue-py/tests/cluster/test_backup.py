@@ -131,6 +131,26 @@ async def test_backup_is_restored_into_a_cluster_of_another_size(tmp_path: Path)
         assert SPACED_BODY in (await call(client, "GET", "/consume?queue=raw")).body
 
 
+async def test_backup_keeps_the_reason_of_a_dead_letter(tmp_path: Path) -> None:
+    file = tmp_path / "queues.backup"
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    async with queue_cluster(tmp_path / "old", size=1) as cluster, cluster.client(0) as client:
+        await call(client, "PUT", "/queues/jobs", {"max_deliveries": 1})
+        await produce(client, "jobs", 1)
+        [message] = await consume(client, "jobs")
+        nack = {"message_id": message["id"], "receipt": message["receipt"], "reason": "é"}
+        await call(client, "POST", "/nack", nack)
+        assert await consume(client, "jobs.dead", "&wait_ms=10000&visibility_ms=0")
+        code, output = await run_command(cluster, "backup", file)
+        assert code == 0, output
+    async with queue_cluster(tmp_path / "new", size=1) as cluster, cluster.client(0) as client:
+        code, output = await run_command(cluster, "restore", file)
+        assert code == 0, output
+        [letter] = await consume(client, "jobs.dead")
+        assert letter["nack_reason"] == "é"
+
+
 async def test_backup_finds_a_message_that_moves_while_an_owner_fails(tmp_path: Path) -> None:
     def queue_in(partition: int) -> str:
         return next(name for n in count() if partition_of(name := f"q{n}") == partition)
