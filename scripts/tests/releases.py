@@ -17,7 +17,7 @@ from testkit import releases
 from testkit.cluster import Cluster, NodeProcess, NodeView, Reply, until
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.services import LAYOUTS, TOKEN
-from testkit.releases import RELEASES
+from testkit.releases import LAST_VERSION, RELEASES
 
 MAIN_FILES = {
     "lock": "distributed-lock-py/src/main.py",
@@ -25,6 +25,8 @@ MAIN_FILES = {
     "cache": "cache-py/main.py",
     "secure": "secure-app-py/main.py",
 }
+# The releases whose nodes the tests run. test_released_data.py opens the data of all releases.
+TESTED_VERSIONS = list(RELEASES) if os.environ.get("TESTED_RELEASES") == "all" else [LAST_VERSION]
 
 
 def versions_since(first_version: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""The lock manager on old data, with a member that has been down since the upgrade."""
+"""The lock manager on the data of releases whose state machine had other rules."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -40,3 +40,33 @@ async def test_all_commands_are_available_and_reach_the_last_member(tmp_path: Pa
         await send(cluster, 0, "/acquire", {"lock_name": "b", "client_id": "bob", "value": "v"})
         cluster.nodes[2].start()
         await until(has_caught_up, "the last member to catch up")
+
+
+async def keeps_hold_after_withdrawn_renewal(cluster: Cluster, name: str) -> bool:
+    """Withdraw a renewal, check that all running nodes agree on the result, and return it."""
+    for request_id in (f"{name} first", name):
+        request = {"client_id": "ann", "request_id": request_id}
+        await send(cluster, 0, "/acquire", {"lock_name": name, **request})
+    await send(cluster, 0, "/withdraw", request)
+    await send(cluster, 0, "/acquire", {"lock_name": f"after {name}", "client_id": "ann"})
+    results = set()
+    for index in range(cluster.size):
+
+        async def read_locks(index: int = index) -> list[str] | None:
+            locks = (await send(cluster, index, "/locks?consistency=stale"))["locks"]
+            names = [lock["lock_name"] for lock in locks]
+            return names if f"after {name}" in names else None
+
+        results.add(name in await until(read_locks))
+    assert len(results) == 1, "the nodes have diverged"
+    return results.pop()
+
+
+async def test_lock_rules_change_when_an_old_cluster_is_upgraded(tmp_path: Path) -> None:
+    old_main_file = main_file_of("lock", "0.5.0")  # The last release with the earlier rules.
+    async with service_cluster("lock", old_main_file, tmp_path) as cluster:
+        assert not await keeps_hold_after_withdrawn_renewal(cluster, "old")
+        await cluster.terminate_all()
+        install(cluster, main_file_of("lock"))
+        await cluster.start_all()
+        assert await keeps_hold_after_withdrawn_renewal(cluster, "new")

@@ -21,6 +21,7 @@ from enum import Enum
 
 import pytest
 
+from scripts.tests.releases import TESTED_VERSIONS
 from testkit.cluster import CLIENTS, Reservation, namespaces_unavailable, until
 
 if sys.platform == "win32":
@@ -378,6 +379,7 @@ async def test_no_two_owners(name, tmp_path):
     await run_case(name, tmp_path)
 
 
+@pytest.mark.skipif("0.7.0" not in TESTED_VERSIONS, reason="needs TESTED_RELEASES=all")
 @pytest.mark.parametrize("name", [name for name in SELECTED if CASES[name].failed_in_0_7])
 async def test_check_finds_the_two_owners_of_release_0_7(name, tmp_path):
     with pytest.raises(TwoOwners):

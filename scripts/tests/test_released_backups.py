@@ -1,4 +1,7 @@
-"""The current code restores the backups that each release's own command has written."""
+"""The current code restores the backups that a release's own command has written.
+
+By default, only the last release runs. `TESTED_RELEASES=all` runs every release.
+"""
 
 from pathlib import Path
 
@@ -6,6 +9,7 @@ import pytest
 
 from scripts.tests.released_states import STATES
 from scripts.tests.releases import (
+    TESTED_VERSIONS,
     client_environment,
     main_file_of,
     run_python,
@@ -14,7 +18,7 @@ from scripts.tests.releases import (
 )
 from testkit.cluster import Cluster
 from testkit.fixtures.services import LAYOUTS
-from testkit.releases import LAST_VERSION, RELEASES
+from testkit.releases import LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -55,12 +59,13 @@ async def check_backup_of_the_store(root: Path, *, writer: str | None, reader: s
         await state.check(cluster)
 
 
-@pytest.mark.parametrize("version", versions_since("0.3.0"))  # The first with these commands.
+# 0.3.0 is the first release with these commands.
+@pytest.mark.parametrize("version", [v for v in TESTED_VERSIONS if v in versions_since("0.3.0")])
 @pytest.mark.parametrize("service", ["lock", "queue"])
 async def test_backup_is_restored(service: str, version: str, tmp_path: Path) -> None:
     await check_backup(service, tmp_path, writer=version, reader=None)
 
 
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", TESTED_VERSIONS)
 async def test_backup_of_the_store_is_restored(version: str, tmp_path: Path) -> None:
     await check_backup_of_the_store(tmp_path, writer=version, reader=None)

@@ -1,4 +1,7 @@
-"""The current code takes over the data directories that real nodes of each release wrote."""
+"""The current code takes over the data directories that real nodes of a release wrote.
+
+By default, only the last release runs. `TESTED_RELEASES=all` runs every release.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -11,6 +14,7 @@ import pytest
 from scripts.tests.released_states import STATES, receive
 from scripts.tests.releases import (
     MAIN_FILES,
+    TESTED_VERSIONS,
     install,
     main_file_of,
     send,
@@ -18,7 +22,6 @@ from scripts.tests.releases import (
     versions_since,
 )
 from testkit.cluster import Cluster, NodeProcess, until
-from testkit.releases import RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -93,7 +96,7 @@ async def has_one_cluster_id(cluster: Cluster) -> bool:
 
 
 @pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", TESTED_VERSIONS)
 @pytest.mark.parametrize("service", MAIN_FILES)
 async def test_data_is_whole_after_all_nodes_have_stopped(
     service: str, version: str, signal_name: str, tmp_path: Path

@@ -10,7 +10,7 @@ import pytest
 
 from scripts.tests.released_data import wait_for_replica
 from scripts.tests.releases import MAIN_FILES, install, main_file_of, send, service_cluster
-from testkit.cluster import Cluster, until
+from testkit.cluster import Cluster
 from testkit.releases import LAST_RELEASE, LAST_VERSION
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -80,33 +80,3 @@ async def test_rolling_upgrade(service: str, version: str, tmp_path: Path) -> No
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)
-
-
-async def keeps_hold_after_withdrawn_renewal(cluster: Cluster, name: str) -> bool:
-    """Withdraw a renewal, check that all running nodes agree on the result, and return it."""
-    for request_id in (f"{name} first", name):
-        request = {"client_id": "ann", "request_id": request_id}
-        await send(cluster, 0, "/acquire", {"lock_name": name, **request})
-    await send(cluster, 0, "/withdraw", request)
-    await send(cluster, 0, "/acquire", {"lock_name": f"after {name}", "client_id": "ann"})
-    results = set()
-    for index in range(cluster.size):
-
-        async def read_locks(index: int = index) -> list[str] | None:
-            locks = (await send(cluster, index, "/locks?consistency=stale"))["locks"]
-            names = [lock["lock_name"] for lock in locks]
-            return names if f"after {name}" in names else None
-
-        results.add(name in await until(read_locks))
-    assert len(results) == 1, "the nodes have diverged"
-    return results.pop()
-
-
-async def test_lock_rules_change_when_an_old_cluster_is_upgraded(tmp_path: Path) -> None:
-    old_main_file = main_file_of("lock", "0.5.0")  # The last release with the earlier rules.
-    async with service_cluster("lock", old_main_file, tmp_path) as cluster:
-        assert not await keeps_hold_after_withdrawn_renewal(cluster, "old")
-        await cluster.terminate_all()
-        install(cluster, main_file_of("lock"))
-        await cluster.start_all()
-        assert await keeps_hold_after_withdrawn_renewal(cluster, "new")
