@@ -8,6 +8,8 @@
 # TEST_WORKERS    Number of test processes. See scripts/test.sh.
 # PYTHON          Interpreter for a new .venv. Default: the system's, or conda-forge's.
 # PORT_BASE       First port of the clusters.
+# CI_BASE         A commit that has passed, such as origin/main. Some slow checks are then skipped
+#                 unless their files differ from it. Default: none, so that all checks run.
 # CI_AUDIT        Set to "required" to fail if the audit of the dependencies has to be skipped.
 
 # shellcheck source-path=SCRIPTDIR source=../scripts/lib.sh
@@ -72,6 +74,26 @@ install_platform() {
 # is_skipped STEP: succeed if this run has recorded a skip of the step.
 is_skipped() {
   grep -qF "### skipped $1: " "$SKIPPED_LOG"
+}
+
+# has_changed PATHSPEC...: succeed if a matching file differs from CI_BASE, or if that is not set.
+has_changed() {
+  [ -z "${CI_BASE:-}" ] || ! git diff --quiet "$CI_BASE" -- "$@" ||
+    [ -n "$(git ls-files --others --exclude-standard -- "$@")" ]
+}
+
+# select_gate_tests: set the array `gate_tests` to the entries of gate-tests.txt, without those of the
+# services that the changes cannot affect. Only another service and the shared manual cannot.
+select_gate_tests() {
+  local service unaffected=()
+  for service in *-py; do
+    if ! has_changed "$service" && ! has_changed . ':!*-py/*' ':!*.md'; then
+      skip "the full tests of $service" "unset CI_BASE"
+      unaffected+=(-e "\|^$service/|d")
+    fi
+  done
+  # shellcheck disable=SC2034,SC2207  # .ci/run uses the array, and each word is a path.
+  gate_tests=($(sed -e 's/#.*//' ${unaffected[@]+"${unaffected[@]}"} .ci/gate-tests.txt))
 }
 
 # in_background FUNCTION [ARGUMENT...]: start a function in a process group of its own, and collect its output.
@@ -199,16 +221,6 @@ create_test_environment() {
   preinstall "$VENV" "$(find_python)" "${SERVICE_REQUIREMENTS[@]}" testkit/requirements.txt
 }
 
-# pytest_in VENV ARGUMENT...: run tests in another environment than that of scripts/test.sh.
-pytest_in() {
-  local environment=$1
-  shift
-  SSL_CERT_FILE=/dev/null "$environment/bin/python" -m testkit.supervisor \
-    "$environment/bin/python" -m pytest -q -n "${TEST_WORKERS:-3}" --dist loadfile --max-worker-restart=0 \
-    -p testkit.hangs -p testkit.interrupts -p testkit.gc_pauses -p testkit.selection --hypothesis-profile=ci \
-    --suite=full "$@"
-}
-
 # Give the calling background function only the CPU time that the tests leave unused.
 lower_priority() {
   renice -n 19 -p "$(exec sh -c 'echo $PPID')" >/dev/null
@@ -285,6 +297,8 @@ set_up() {
   trap 'exit 130' INT TERM
   [ "$(git rev-parse --is-shallow-repository)" = false ] ||
     die "the upgrade tests need the whole git history: run git fetch --unshallow"
+  [ -z "${CI_BASE:-}" ] || git rev-parse --quiet --verify "$CI_BASE^{commit}" >/dev/null ||
+    die "CI_BASE=$CI_BASE is not a commit: fetch it, or unset the variable"
   timed install_tools
   timed select_python
   timed prepare .run/uv .ci/requirements-uv.txt

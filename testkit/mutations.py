@@ -119,6 +119,20 @@ def sample_ids(service: Path, count: int, seed: str) -> list[str]:
     return Random(f"{service.name} {seed}").sample(ids, min(count, len(ids)))
 
 
+def select_changed(mutations: Sequence[Mutation], service: Path, commit: str) -> list[Mutation]:
+    """Return the mutations whose file or tests differ from `commit`, or raise MutationError."""
+    command = ["git", "diff", "--name-only", "--relative", "-z", commit, "--"]
+    result = subprocess.run(command, cwd=service, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise MutationError(f"cannot compare with {commit}: {result.stderr.strip()}")
+    changed_files = set(result.stdout.split("\0"))
+    return [
+        mutation
+        for mutation in mutations
+        if changed_files & {mutation.file, *(test.partition("::")[0] for test in mutation.catch)}
+    ]
+
+
 def mutated_source(mutation: Mutation, directory: Path) -> str:
     """Return the text of the mutation's file with the mutation applied.
 
@@ -250,7 +264,14 @@ def run_baseline(service: Path, mutations: Sequence[Mutation]) -> str:
     return ""
 
 
-def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, baseline: bool = True) -> int:
+def run(
+    service: Path,
+    only: Sequence[str] = (),
+    workers: int = 2,
+    *,
+    baseline: bool = True,
+    since: str = "",
+) -> int:
     """Test a service's mutations, print each result as it arrives, and return the exit code.
 
     Args:
@@ -258,6 +279,7 @@ def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, baseline: 
         only: IDs of the mutations to test. By default, all are tested.
         workers: Number of mutations to test in parallel.
         baseline: Whether to verify first that the tests pass without any mutation.
+        since: If this is a commit, test only the mutations whose file or tests differ from it.
     """
     mutations = load(service)
     unknown_ids = set(only) - {mutation.id for mutation in mutations}
@@ -266,6 +288,8 @@ def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, baseline: 
     mutations = [mutation for mutation in mutations if not only or mutation.id in only]
     for mutation in mutations:  # Report a stale mutation before any slow test runs.
         mutated_source(mutation, service)
+    if since:
+        mutations = select_changed(mutations, service, since)
     baseline_failure = run_baseline(service, mutations) if baseline else ""
     if baseline_failure:
         print(f"the tests fail without any mutation:\n{baseline_failure}")
@@ -307,6 +331,12 @@ def main() -> int:
         action="store_true",
         help="skip the run without mutations, because the tests have just passed",
     )
+    parser.add_argument(
+        "--since",
+        default="",
+        metavar="COMMIT",
+        help="test only the mutations whose file or tests have changed since this commit",
+    )
     arguments = parser.parse_args()
     try:
         return run(
@@ -314,6 +344,7 @@ def main() -> int:
             arguments.ids,
             arguments.workers,
             baseline=not arguments.known_clean,
+            since=arguments.since,
         )
     except MutationError as error:
         print(error, file=sys.stderr)

@@ -74,8 +74,13 @@ jobs:
       - name: Trust the checkout, which belongs to the runner's account
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: github.event_name == 'push' || github.event_name == 'pull_request'
+        env:
+          CI_BASE: ${{ github.event.pull_request.base.sha }} # Empty for a push.
         run: .ci/run
-      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+      - if: github.event_name == 'schedule'
+        # Two days, so that a delayed or canceled run leaves no change unchecked.
+        run: CI_BASE=$(git rev-list -1 --first-parent --before=2.days.ago HEAD) .ci/release
+      - if: github.event_name == 'workflow_dispatch'
         run: .ci/release
 
   # The runner's image includes Docker, kind, kubectl and Helm.

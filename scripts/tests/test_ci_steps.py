@@ -1,5 +1,8 @@
-"""CI resumes after a failed step, reports an incomplete audit, and lists only existing tests."""
+"""CI resumes after a failed step, reports an incomplete audit, and selects the right tests."""
 
+import os
+import re
+import shutil
 import subprocess
 import sys
 
@@ -70,6 +73,50 @@ def test_incomplete_audit_counts_as_skipped(tmp_path, audit_code, setting, exit_
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == exit_code, result.stderr
     assert summary in result.stdout
+
+
+SELECTION = """
+set -euo pipefail
+git init --quiet . && git add .
+git -c user.name=test -c user.email=test@example.org commit --quiet --no-gpg-sign --message=base
+. .ci/lib.sh
+open_logs "$LOGS"
+for file in $CHANGED; do echo >>"$file"; done
+select_gate_tests
+printf 'selected %s\\n' "${gate_tests[@]}"
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="CI runs in bash")
+@pytest.mark.skipif(shutil.which("git") is None, reason="requires git")
+@pytest.mark.parametrize(
+    ("base", "changed", "services"),
+    [
+        ("", "", "ab"),
+        ("HEAD", "README.md", ""),
+        ("HEAD", "a-py/node.py", "a"),
+        ("HEAD", "b-py/untracked.py", "b"),
+        ("HEAD", "b-py/README.md", "b"),
+        ("HEAD", "nodekit/shared.py", "ab"),
+        ("HEAD", "untracked.txt", "ab"),
+    ],
+)
+def test_gate_selects_the_services_that_a_change_can_affect(tmp_path, base, changed, services):
+    clone = tmp_path / "clone"
+    for name in (".ci/lib.sh", "scripts/lib.sh", ".python-version", ".node-version"):
+        (clone / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, clone / name)
+    for name in ("README.md", "a-py/node.py", "b-py/README.md", "nodekit/shared.py"):
+        (clone / name).parent.mkdir(exist_ok=True)
+        (clone / name).touch()
+    (clone / ".ci/gate-tests.txt").write_text("# A rule.\nnodekit/tests\na-py/tests\nb-py/tests\n")
+    # In a git hook, variables such as GIT_DIR would point to the real repository.
+    variables = [f"PATH={os.environ['PATH']}", f"LOGS={tmp_path}", f"CI_BASE={base}"]
+    command = ["env", "-i", *variables, f"CHANGED={changed}", "bash", "-c", SELECTION]
+    output = subprocess.check_output(command, cwd=clone, text=True)
+    expected = ["nodekit/tests", *(f"{name}-py/tests" for name in services)]
+    assert re.findall("selected (.*)", output) == expected
+    assert output.count("### skipped the full tests") == 2 - len(services)
 
 
 @pytest.mark.parametrize("name", [".ci/gate-tests.txt", "testkit/slow-tests.txt"])

@@ -1,6 +1,7 @@
 """Tests for the mutation runner, using a toy service with a single function."""
 
 import getpass
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -107,3 +108,20 @@ def test_files_of_earlier_pytest_runs_are_left_alone(service: Path, tmp_path: Pa
     exit_code, output = mutations.run_tests(service, ["tests/test_files.py"], env, 60)
     assert exit_code == 0, output
     assert all(directory.exists() for directory in earlier_runs)
+
+
+@pytest.mark.parametrize(
+    ("changed", "count"), [("toy/other.py", 0), ("toy/sums.py", 1), ("tests/test_sums.py", 1)]
+)
+def test_mutations_can_be_selected_by_their_changed_files(service, capsys, changed, count):
+    write_table(service, SUBTRACT)
+    (service / "toy/other.py").touch()
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for arguments in ("init", "add .", "commit --no-gpg-sign --message=base"):
+        subprocess.run([*git, *arguments.split()], cwd=service.parent, check=True)
+    with (service / changed).open("a") as file:
+        file.write("# A change.\n")
+    assert mutations.run(service, baseline=False, since="HEAD") == 0
+    assert f"{count} of {count} mutations caught" in capsys.readouterr().out
+    with pytest.raises(mutations.MutationError, match="cannot compare with missing"):
+        mutations.run(service, since="missing")
