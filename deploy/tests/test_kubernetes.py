@@ -20,7 +20,7 @@ from deploy.tests.container_engine import Shell
 from deploy.tests.kubernetes import shop_pod
 from scripts.tests.manual_pages import shell_lines
 from testkit.cluster import until_blocking
-from testkit.releases import released_file
+from testkit.releases import LAST_VERSION, released_file
 
 CLUSTER = os.environ.get("KUBERNETES_TESTS")
 pytestmark = [
@@ -390,15 +390,16 @@ def test_scaling_to_zero_stops_all_pods(shell, shop):
     wait_for_no_pods(shell)
 
 
-def test_running_pods_return_to_the_first_released_chart(shell, shop):
+def test_running_pods_return_to_the_last_released_chart(shell, shop):
     """Both charts use the current images. test_rolling_rollback.py changes the nodes' release."""
     shell.run(
         "kubectl create namespace rollback",
         "kubectl config set-context --current --namespace rollback",
-        f"helm install ds {released_file('0.7.0', 'deploy/chart')} --wait --timeout 10m",
+        f"helm install ds {released_file(LAST_VERSION, 'deploy/chart')} --wait --timeout 10m",
     )
     services = get_objects(shell, "services").keys()
-    shell.run(f"{UPGRADE} --wait --timeout 30m")
+    # The label makes the pods restart even if the chart has not changed.
+    shell.run(f"{UPGRADE} --set podLabels.revision=second --wait --timeout 30m")
     shell.run("kubectl exec ds-store-0 -- secure-store set site/password kept-secret")
     pods = get_pod_ids(shell)
     shell.run(*shell_lines("deploy/kubernetes.md", "Roll back"))
@@ -410,8 +411,8 @@ def test_running_pods_return_to_the_first_released_chart(shell, shop):
 
 
 def test_correction_reaches_services_that_are_down(shell, shop):
-    """Install the first released chart with a mistake, in a namespace for the remaining tests."""
-    old_chart = released_file("0.7.0", "deploy/chart")
+    """Install the last released chart with a mistake, in a namespace for the remaining tests."""
+    old_chart = released_file(LAST_VERSION, "deploy/chart")
     new_values = (
         "serviceAccount.create=true,networkPolicy.enabled=true,queue.service.type=NodePort,"
         "lock.resources.limits.memory=1.5Gi,lock.extraEnv[0].name=TZ,lock.extraEnv[0].value=UTC"
