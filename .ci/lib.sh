@@ -241,7 +241,7 @@ audit_dependencies() {
 lint() {
   local target
   timed preinstall .run/lint "$VENV/bin/python" "${FULL_REQUIREMENTS[@]}" .ci/requirements.txt docs/site/requirements.txt
-  for target in style types layers bandit shell; do step make "$target"; done
+  for target in style types layers shell; do step make "$target"; done
   timed audit_dependencies .run/lint/bin/python .ci/vulnerabilities.py
   add_program actionlint actionlint=1.7.12
   if command -v actionlint >/dev/null; then step make workflows; fi

@@ -33,7 +33,7 @@ def render(*settings, kind):
     """Return the objects of one kind, by name."""
     result = run_template(*settings)
     assert result.returncode == 0, result.stderr
-    objects = filter(None, yaml.safe_load_all(result.stdout))
+    objects = filter(None, yaml.load_all(result.stdout, yaml.CSafeLoader))
     return {item["metadata"]["name"]: item for item in objects if item["kind"] == kind}
 
 
