@@ -54,7 +54,7 @@ from mesi_cache.storage.integrity.damage import LostFileError, describe_unaccept
 from mesi_cache.storage.integrity.scan import scan_forever, watch_files
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store_factory import describe_store, store_kind
-from mesi_cache.transport.peers import PeerHello, Peers, Rejection
+from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import (
     Activity,
     NewEpoch,
@@ -297,7 +297,7 @@ class NodeDriver(ClientCalls):
             *self._memory.repairs.values(),
             *self._disk_monitor.warnings(),
             *self.membership.change_warnings(),
-            *self.peers.describe_rejections(Rejection.OTHER_STORE),
+            *self.peers.describe_store_mismatches(),
             *self._backup_status.warnings(now_ms(), self._config.copies),
             *filter(
                 None, [describe_unaccepted_loss(loss, self._config.data_dir, self._config.store)]

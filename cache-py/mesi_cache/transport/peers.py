@@ -9,7 +9,7 @@ import asyncio
 import ssl
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from enum import Enum, StrEnum
+from enum import StrEnum
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -118,8 +118,8 @@ class Peers:
         self._hints: Sequence[str] = ()  # URLs at which to look for members that have moved.
         self._untried: set[str] = set()
         self._unreachable: dict[str, LinkFailure] = {}  # The latest failure, by member.
-        # The text of each kind of rejection since the last link, by member.
-        self._rejections: dict[str, dict[Enum, str]] = {}
+        # The latest rejection for a different `--store` since the last link, by member.
+        self._store_mismatches: dict[str, str] = {}
         # Where each member was last dialed with a rejection. At a hint, another node may respond.
         self._rejecting_urls: dict[str, str] = {}
 
@@ -198,13 +198,9 @@ class Peers:
             if failure.cause is not Cause.NOT_RUNNING
         ]
 
-    def describe_rejections(self, cause: Enum) -> list[str]:
-        """Describe the rejections of one kind. Each lasts until its member connects or leaves."""
-        return [
-            texts[cause]
-            for name, texts in self._rejections.items()
-            if cause in texts and name in self.addresses
-        ]
+    def describe_store_mismatches(self) -> list[str]:
+        """Describe each member with a different `--store`, until it connects or leaves."""
+        return [text for name, text in self._store_mismatches.items() if name in self.addresses]
 
     @property
     def urls_with_other_list(self) -> list[str]:
@@ -273,7 +269,7 @@ class Peers:
 
     def _on_up(self, link: PeerLink) -> None:
         name = link.key
-        self._rejections.pop(name, None)
+        self._store_mismatches.pop(name, None)
         if not link.is_outgoing:
             # An incoming connection shows that the peer is running.
             if self._unreachable.pop(name, None) is not None:
@@ -291,9 +287,10 @@ class Peers:
             self._listener.on_down(link.key)
 
     def _on_rejected(self, name: str, failure: LinkFailure) -> None:
-        self._rejections.setdefault(name, {})[failure.cause] = failure.text
         url = self._rejecting_urls[name] = self.links.current_urls[name]
-        if failure.cause is Rejection.DUPLICATE:
+        if failure.cause is Rejection.OTHER_STORE:
+            self._store_mismatches[name] = failure.text
+        elif failure.cause is Rejection.DUPLICATE:
             self._listener.on_conflict(f"{failure.text}: this is a copy of its data")
         elif failure.cause is Rejection.OTHER_CLUSTER:
             self._listener.on_cluster_mismatch(url)

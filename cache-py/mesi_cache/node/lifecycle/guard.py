@@ -52,7 +52,7 @@ from mesi_cache.storage.directory.members_file import is_initial_member
 from mesi_cache.storage.integrity.damage import salvage_command
 from mesi_cache.storage.log.commit_log import wait_and_clear
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.transport.peers import PeerHello, Peers, Rejection
+from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
 
@@ -206,7 +206,7 @@ class DirectoryGuard(OpenDirectoryFacts):
 
     def find_store_mismatch(self) -> str | None:
         """Describe a peer with another kind of store, unless a peer with data has this kind."""
-        if not (mismatches := self._peers.describe_rejections(Rejection.OTHER_STORE)):
+        if not (mismatches := self._peers.describe_store_mismatches()):
             return None
         peers = self._lifecycle.running_peers()
         empty = {p.decode_detail(Holders).name for p in peers if p.condition is Condition.EMPTY}
