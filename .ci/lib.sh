@@ -83,7 +83,7 @@ has_changed() {
 }
 
 # select_gate_tests: set the array `gate_tests` to the entries of gate-tests.txt, without those of the
-# services that the changes cannot affect. Only another service and the shared manual cannot.
+# unaffected services. A service is affected by its own files, and by every shared file except Markdown.
 select_gate_tests() {
   local service unaffected=()
   for service in *-py; do

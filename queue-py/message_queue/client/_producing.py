@@ -261,7 +261,7 @@ class Producer:
         """Wait before a call is tried again, and end the call if its time is up by then."""
         now_s = self._loop.time()
         remaining_s = call.deadline.at_s - now_s
-        arrived = rejection.body.get("arrived")  # Absent if the node is full, and not the queue.
+        arrived = rejection.body.get("arrived")  # Only a full queue reports it, not a full node.
         if line.first_arrived is None:
             line.first_arrived = arrived
         has_waited = call.timeout_s - remaining_s >= BRIEF_WAIT_S
