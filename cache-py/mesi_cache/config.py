@@ -7,7 +7,7 @@ it as one line on stderr and exits with status 2.
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import get_args
@@ -15,6 +15,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.vendor.nodekit.config import settings
+from mesi_cache.vendor.nodekit.config.access import Access, choose_access
 from mesi_cache.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
@@ -175,8 +176,11 @@ class Config(settings.NodeConfig):
         many=True,
     )
 
+    access: Access = field(init=False)
+
     def __post_init__(self) -> None:
         super().__post_init__()
+        vars(self)["access"] = choose_access(self, self.addr, self.advertise_addr or self.addr)
         listed_urls = tuple(with_scheme(address, self.scheme) for address in self.peers)
         # The dataclass is frozen, so the fields are assigned through `vars`.
         vars(self)["peers"] = self._other_urls("--peers", self.peers)
@@ -253,20 +257,11 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
 
 def read(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Read the configuration from `argv` and `environ`, or raise `ConfigError`."""
-    config = settings.load(
-        Config, argv, environ, "MESI_CACHE", "Run one node of the coherent cache."
-    )
-    config.require_cluster_secret("--addr", config.addr)
-    return config
+    return settings.load(Config, argv, environ, "MESI_CACHE", "Run one node of the coherent cache.")
 
 
 def warn(config: Config) -> None:
     """Log warnings about settings that are valid but probably unintended."""
-    if config.lacks_tokens(config.addr):
-        log.warning(
-            "clients need no token (--tokens_file): anyone who can reach %s has full access",
-            config.addr,
-        )
     for url in (*config.peers, *config.join):
         if not url.startswith(f"{config.scheme}:"):
             log.warning(

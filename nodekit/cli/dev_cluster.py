@@ -8,6 +8,7 @@ operating system and even if the launcher is killed.
 import asyncio
 import os
 import re
+import secrets
 import shlex
 import signal
 import subprocess
@@ -160,6 +161,9 @@ async def run_nodes(
     background_output.start("stdout")
     stop_event = this_process.create_stop_event()
     name_width = max(len(node.name) for node in nodes)
+    environment = {**os.environ, "PYTHONIOENCODING": "utf-8"}
+    if cluster.find_file("tokens_file", flags):  # Tokens require a cluster secret.
+        environment.setdefault("CLUSTER_SECRET", secrets.token_hex())
     supervisors = [
         asyncio.create_task(
             _supervise(
@@ -167,6 +171,7 @@ async def run_nodes(
                 node,
                 directory,
                 flags,
+                environment,
                 LogPrinter(node.name, name_width, COLORS[index]),
             )
         )
@@ -215,7 +220,12 @@ class LogPrinter:
 
 
 async def _supervise(
-    package: str, node: NodeSpec, directory: Path, flags: Sequence[str], printer: LogPrinter
+    package: str,
+    node: NodeSpec,
+    directory: Path,
+    flags: Sequence[str],
+    environment: Mapping[str, str],
+    printer: LogPrinter,
 ) -> None:
     """Run a node, and restart it whenever it exits, until this task is canceled.
 
@@ -236,7 +246,7 @@ async def _supervise(
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             limit=MAX_LINE_BYTES,
-            env={**os.environ, "PYTHONIOENCODING": "utf-8"},
+            env=environment,
             start_new_session=True,
             creationflags=_CREATION_FLAGS,
         )

@@ -48,7 +48,7 @@ class Ready(msgspec.Struct):
     Attributes:
         status: Always `ready`.
         warnings: Problems that do not stop the node from serving. Omitted if there are none.
-            Example: ["This node accepts requests without a token."]
+            Example: ["The disk has less than 10% free space."]
     """
 
     status: Literal["ready"]
@@ -89,7 +89,6 @@ def with_common_routes(
     title: str,
     version: str,
     *,
-    warnings: Sequence[str] = (),
     current_warnings: Callable[[], Sequence[str]] = tuple,
     status_types: tuple[StructType, ...] = (),
     metrics_types: tuple[StructType, ...] = (),
@@ -98,15 +97,14 @@ def with_common_routes(
 ) -> tuple[Route, ...]:
     """Return a service's routes together with the common ones.
 
-    The common route `/openapi.json` describes all of the returned routes. `warnings` describes
-    unsafe settings, one line each. They appear in `/readyz` and on the dashboard, together with the
-    result of `current_warnings`. `status_types` and `metrics_types` describe the bodies of
-    `/status` and `/metrics`, and `error_type` those of errors. `common_metrics` appear only in the
-    Prometheus format.
+    The common route `/openapi.json` describes all of the returned routes. The result of
+    `current_warnings` appears in `/readyz` and on the dashboard. `status_types` and `metrics_types`
+    describe the bodies of `/status` and `/metrics`, and `error_type` those of errors.
+    `common_metrics` appear only in the Prometheus format.
     """
 
     def all_warnings() -> list[str]:
-        return list(dict.fromkeys((*warnings, *current_warnings())))
+        return list(dict.fromkeys(current_warnings()))
 
     def status(request: Request) -> None:
         request.respond(msgspec.json.encode(node.status()))
@@ -216,6 +214,7 @@ def with_common_routes(
             docs,
             "API documentation",
             None,
+            is_static=True,
             media_type="text/html",
             description="Returns this documentation as an interactive web page.",
         ),
@@ -225,6 +224,7 @@ def with_common_routes(
             dashboard,
             "Dashboard",
             None,
+            is_static=True,
             media_type="text/html",
             description="Returns a web page that shows the cluster live.",
         ),
@@ -235,6 +235,7 @@ def with_common_routes(
             "Get a static file of the dashboard",
             None,
             responses={200: "OK", 404: "No such file"},
+            is_static=True,
             media_type="text/javascript",
             other_media_types=("text/css", "text/html", "image/svg+xml"),
             description="Returns a script, style sheet or image of the web pages.",

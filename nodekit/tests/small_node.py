@@ -16,6 +16,7 @@ from dataclasses import dataclass
 import msgspec
 
 from nodekit.config import settings
+from nodekit.config.access import Access, choose_access
 from nodekit.config.addresses import Address, parse_address, parse_urls
 from nodekit.config.settings import setting
 from nodekit.config.tls import TlsContexts
@@ -120,7 +121,7 @@ def main(argv: Sequence[str]) -> int:
 def run(argv: Sequence[str]) -> int:
     config = settings.load(Config, argv, os.environ, "SMALL_NODE", "Run a small example node.")
     logs.configure(config.node_id, config.log_format, config.log_level)
-    config.require_cluster_secret("--addr", config.addr)
+    access = choose_access(config, config.addr)
     tls = TlsContexts(config.tls) if config.tls else None
     # Bind the port before opening the directory, so that a port conflict creates no files.
     with process.bind(config.addr, "--addr") as listener:
@@ -132,14 +133,16 @@ def run(argv: Sequence[str]) -> int:
         try:
             data_dir.claim(Identity(config.node_id))
             with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-                return runner.run(serve(config, listener, tls))
+                return runner.run(serve(config, access, listener, tls))
         finally:
             data_dir.close()
 
 
-async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None) -> int:
+async def serve(
+    config: Config, access: Access, listener: socket.socket, tls: TlsContexts | None
+) -> int:
     stop_event, hub = process.create_stop_event(), EventHub()
-    server = HttpServer(NAME, process.raise_descriptor_limit())
+    server = HttpServer(NAME, process.raise_descriptor_limit(), Origins(config.scheme, access))
     # Responds with 503 until `server.serve()` is called.
     await server.listen(listener, tls.server if tls else None)
     server.serve_not_ready("reading its log")
@@ -151,8 +154,7 @@ async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None
         link_route,
     )
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
-    origins = Origins(config.scheme, config.addr)
-    server.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))
+    server.serve(Api(NAME, routes, node, tokens=tokens))
     node.links.connect({url: url for url in config.peers})
     process.tune_garbage_collector()
     log.info("listening on %s://%s", config.scheme, config.addr)

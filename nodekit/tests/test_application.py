@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from nodekit.config.addresses import Address
 from nodekit.config.settings import ConfigError
 from nodekit.http import health
 from nodekit.http.application import Api
@@ -17,7 +16,6 @@ from nodekit.http.auth import Tokens
 from nodekit.http.errors import ApiError
 from nodekit.http.events import EventHub
 from nodekit.http.openapi import openapi_document
-from nodekit.http.origins import Origins
 from nodekit.http.request import Request, parse_query
 from nodekit.http.routes import Route, RouteTable
 from nodekit.http.static import StaticFiles
@@ -162,18 +160,6 @@ def test_tokens_file_with_duplicate_key_is_rejected(tmp_path: Path) -> None:
     file.write_text(f'[{{"name":"a","right":"read","sha256":"{"0" * 64}","right":"admin"}}]')
     with pytest.raises(ConfigError, match="duplicate key 'right'"):
         Tokens.load(file, "node")
-
-
-def test_cross_origin_writes_are_rejected() -> None:
-    origins = Origins("http", Address("0.0.0.0", 80), Address("node1", 80))
-    for origin in ("http://localhost:80", "http://[::1]:80", "http://node1:80"):
-        origins.check("POST", {"Origin": origin})
-    origins.check("GET", {"Origin": "http://evil"})
-    origins.check("POST", {})
-    for method, headers in (("POST", {}), ("GET", {"Upgrade": "websocket"})):
-        for foreign_origin in ("http://evil", "null", "https://localhost:80"):
-            with pytest.raises(ApiError, match="Cross-origin"):
-                origins.check(method, {"Origin": foreign_origin, **headers})
 
 
 def test_query_parsing_is_strict() -> None:

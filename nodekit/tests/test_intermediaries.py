@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from nodekit.config.access import Access, AccessMode
 from nodekit.config.addresses import Address
 from nodekit.http.errors import ApiError
 from nodekit.http.framing import RequestFraming
@@ -52,13 +53,13 @@ def statuses(responses: bytes) -> list[int]:
 def test_origin_of_a_proxy(
     origin: str, host: str, headers: dict[str, str], accepted: str, has_token: bool
 ) -> None:
-    origins = Origins("http", Address("127.0.0.1", 8000))
+    origins = Origins("http", Access(AccessMode.INSECURE, [Address("127.0.0.1", 8000)], has_token))
     headers = {"Origin": origin, "Host": host, **headers}
     if accepted == "always" or (accepted == "with a token" and has_token):
-        origins.check("POST", headers, has_token=has_token)
+        origins.check("POST", headers, None)
     else:
         with pytest.raises(ApiError, match="Cross-origin"):
-            origins.check("POST", headers, has_token=has_token)
+            origins.check("POST", headers, None)
 
 
 @both_paths

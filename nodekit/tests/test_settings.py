@@ -119,24 +119,6 @@ def test_secret_is_normalized_and_hidden_from_repr(tmp_path: Path) -> None:
         load(f"--cluster_secret_file={file}")
 
 
-def test_non_loopback_address_requires_cluster_secret(tmp_path: Path) -> None:
-    wildcard = Address("0.0.0.0", 1)
-    load().require_cluster_secret("--addr", Address("127.0.0.1", 1))
-    load("--insecure").require_cluster_secret("--addr", wildcard)
-    with pytest.raises(ConfigError, match="non-loopback address: set CLUSTER_SECRET or"):
-        load().require_cluster_secret("--addr", wildcard)
-    load(CLUSTER_SECRET="s").require_cluster_secret("--addr", wildcard)
-
-
-def test_non_loopback_address_without_tokens_causes_a_warning(tmp_path: Path) -> None:
-    wildcard = Address("0.0.0.0", 1)
-    (tmp_path / "tokens").write_text("[]")
-    assert not load().token_warnings(Address("127.0.0.1", 1))
-    assert not load("--insecure").token_warnings(wildcard)
-    assert not load(f"--tokens_file={tmp_path / 'tokens'}").token_warnings(wildcard)
-    assert load(CLUSTER_SECRET="s").token_warnings(wildcard)
-
-
 def test_certificate_and_key_are_required_together(tmp_path: Path) -> None:
     pem = tmp_path / "pem"
     pem.touch()

@@ -2,10 +2,11 @@
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from message_queue.core.messages import MAX_MEMBERS
+from message_queue.vendor.nodekit.config.access import Access, choose_access
 from message_queue.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
@@ -104,9 +105,11 @@ class Config(NodeConfig):
     position: int = -1
     may_join: bool = False
     """Whether `--join` was ignored because it equals `--peers`, which lists this node."""
+    access: Access = field(init=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        vars(self)["access"] = choose_access(self, self.addr, self.public_addr)
         if self.position >= 0:
             return
         own_addresses = {self.public_addr, self.addr}
@@ -121,7 +124,6 @@ class Config(NodeConfig):
             raise ConfigError(f"--peers: a cluster can have at most {MAX_MEMBERS} nodes")
         if self.peers:
             vars(self)["position"] = find_own_index(self.peers, self.public_addr, self.addr)
-        self.require_cluster_secret("--addr", self.addr)
 
     @property
     def public_addr(self) -> Address:

@@ -68,6 +68,7 @@ from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.auth import Right, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.health import not_ready
+from message_queue.vendor.nodekit.http.origins import Origins
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.lifecycle import gate
@@ -129,7 +130,8 @@ async def start_node(
     declarations: Declarations,
 ) -> int:
     """Start a node, serve until it stops or halts, and return the exit code."""
-    http_server = HttpServer(NAME, process.raise_descriptor_limit())
+    origins = Origins(config.scheme, config.access)
+    http_server = HttpServer(NAME, process.raise_descriptor_limit(), origins)
     client_ssl = tls.client if tls else None
     # Until the first call, a signal ends the process immediately, even while it reads a long log.
     get_stop_event = cache(process.create_stop_event)
@@ -150,6 +152,7 @@ async def start_node(
 
     async def listen(delay_s: float = 0) -> None:
         await asyncio.sleep(delay_s)
+        config.access.log_mode()
         await http_server.listen(listener, tls.server if tls else None)
 
     # 1. Respond with 503 and the reason, as soon as the start turns out to be slow.
@@ -216,7 +219,7 @@ async def start_node(
         )
         peer_proxy = PeerProxy(partial(_list_peer_urls, node), client_ssl, "message_queue")
         http_server.serve(_create_api(node, service, streams, peer_proxy, tokens, common_metrics))
-        await http_server.listen(listener, tls.server if tls else None)
+        await listen()
         process.tune_garbage_collector()
         retain_freed_memory()
         node.start()
@@ -307,8 +310,6 @@ def _log_start(config: Config) -> None:
         config.addr,
         extra={"event": "listening"},
     )
-    for warning in config.token_warnings(config.addr):
-        log.warning("%s", warning)
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
         log.warning("other nodes cannot connect to %s; set --advertise_addr", config.addr)
 

@@ -1,6 +1,5 @@
-"""Tokens and certificates in the real services: reloading, warnings and the `dev` command."""
+"""Tokens and certificates in the real services: reloading, and the `dev` command."""
 
-import json
 import os
 import shlex
 import signal
@@ -14,14 +13,12 @@ from nodekit.config.tls import client_context
 from scripts.tests.manual_pages import shell_commands
 from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT, free_port_base
-from testkit.browser import chromium, find_chromium
 from testkit.cluster import (
     Cluster,
     HttpClient,
     NodeProcess,
     NodeView,
     Reply,
-    namespaces_unavailable,
     until,
 )
 from testkit.fixtures.services import LAYOUTS
@@ -47,16 +44,11 @@ def import_path(service: str) -> dict[str, str]:
     return {"PYTHONPATH": str((ROOT / MAIN_FILES[service]).parent)}
 
 
-def single_node(
-    service: str, root: Path, *flags: str, wildcard: bool = False, **options
-) -> Cluster:
+def single_node(service: str, root: Path, *flags: str, **options) -> Cluster:
     layout = LAYOUTS[service]
 
     def argv(view: NodeView) -> list[str]:
         own_flags = [flag for flag in layout.flags("one", view) if flag != "--peers="]
-        if wildcard:
-            host = view.bind().partition(":")[0]
-            own_flags = [flag.replace(host, "0.0.0.0") for flag in own_flags]
         return [sys.executable, str(ROOT / MAIN_FILES[service]), *own_flags, *flags]
 
     return Cluster(argv, 1, root=root, cwd=root, channels=layout.channels, **options)
@@ -87,25 +79,6 @@ async def test_node_follows_the_manuals_without_a_restart(service: str, tmp_path
         os.kill(cluster.nodes[0].pid, signal.SIGHUP)
         await until(has_reloaded)
         assert await status_for("admin") == 200
-
-
-@pytest.mark.skipif(namespaces_unavailable() is not None, reason=str(namespaces_unavailable()))
-async def test_exposed_node_without_tokens_starts_with_a_warning(service, tmp_path: Path) -> None:
-    options = {"env": {"CLUSTER_SECRET": "x" * 32}, "namespaces": True}
-    async with single_node(service, tmp_path, wildcard=True, **options) as cluster:
-        await cluster.nodes[0].wait_log("--tokens_file")
-        async with cluster.client(0) as client:
-            reply = await client.get("/readyz")
-        assert isinstance(reply, Reply)
-        assert "--tokens_file" in json.dumps(reply.json["warnings"])
-        if find_chromium() is None:
-            pytest.skip("the dashboard's part of this test requires Chromium")
-        # The browser may connect only to 127.0.0.1, so it runs in the node's own namespace.
-        with cluster.nodes[0].namespace.entered():
-            async with chromium() as browser:
-                page = await browser.new_page()
-                await page.goto(f"http://127.0.0.1:{cluster.url(0).rpartition(':')[2]}/")
-                await page.get_by_role("alert").filter(has_text="--tokens_file").first.wait_for()
 
 
 async def test_dev_accepts_relative_paths_and_tls(service: str, tmp_path: Path) -> None:

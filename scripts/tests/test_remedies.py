@@ -176,20 +176,16 @@ def single_node_without_backup(terminal):
     terminal.wait_until_ready()
 
 
-@mistake("lock")
-def join_without_cluster_secret(terminal):
+@mistake("lock", "queue", "cache")
+def tokens_without_cluster_secret(terminal):
     terminal.size = 1
-    create = terminal.argv("token", "create", "admin", "--tokens_file=tokens.json", "--right=admin")
-    terminal.env["LOCK_MANAGER_TOKEN"] = terminal.run(create).split()[0]
+    terminal.start(advertise_addr="node.invalid:1", peers=None, peer_http_addrs=None)
+    terminal.follow(terminal.wait_for(0, "non-loopback"), "token create")
     terminal.start(tokens_file="tokens.json")
-    terminal.start(
-        1,
-        tokens_file="tokens.json",
-        join=terminal.raft_addresses[0],
-        peers=None,
-        peer_http_addrs=None,
-    )
-    terminal.follow(terminal.wait_for(1, "LOCK_MANAGER_TOKEN"), "members add")
+    (command,) = re.findall("`([^`]+)`", terminal.wait_for(0, "needs a cluster secret"))
+    terminal.run(["bash", "-c", command])
+    assert (terminal.directory / "cluster.secret").stat().st_mode & 0o077 == 0
+    terminal.start(tokens_file="tokens.json", cluster_secret_file="cluster.secret")
     terminal.wait_until_ready()
 
 

@@ -70,7 +70,8 @@ async def test_queue_readme_clients_and_tokens(tmp_path):
         for step in (create_token, hash_token, write_file):
             await runner.run(*step)
         await runner.stop("nodeA")
-        runner.restart("nodeA", "--tokens_file=tokens.json")
+        # Its peers keep running without a cluster secret.
+        runner.restart("nodeA", "--tokens_file=tokens.json", "--insecure")
         await runner.run(*use_token)
         await runner.run("curl 127.0.0.1:8000/queues", '{"error":…}')
 

@@ -6,12 +6,13 @@ to stderr and exits with code 2.
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from secure_store.core.issuer_proxy import IssuerProxy, parse_hosts, parse_proxy
 from secure_store.core.replication.messages import Mode, Role
 from secure_store.vendor.nodekit.config import addresses, settings
+from secure_store.vendor.nodekit.config.access import Access, AccessMode, choose_access
 from secure_store.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
@@ -188,6 +189,7 @@ class Config(settings.CommonConfig):
         default=(),
     )
     max_body_bytes: int = common_setting("max_body_bytes", default=2 << 20)
+    access: Access = field(init=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -211,6 +213,12 @@ class Config(settings.CommonConfig):
         # Fill in the derived defaults through `vars`, because the dataclass is frozen.
         values = vars(self)
         values["url"] = self.url or own_url
+        values["access"] = choose_access(
+            self,
+            self.addr,
+            addresses.parse_address(self.url),
+            token_command=("token", "bootstrap", "tokens.json"),
+        )
         values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None
         values["cert"] = values["cert"] or Path(DEFAULT_CERT)
         values["key"] = values["key"] or Path(DEFAULT_KEY)
@@ -262,8 +270,8 @@ class Config(settings.CommonConfig):
 
     @property
     def demo_tokens(self) -> bool:
-        """Whether the demo tokens are enabled: only on loopback, and without `--tokens_file`."""
-        return self.addr.is_loopback and self.tokens_file is None
+        """Whether the demo tokens are enabled, which they are only in development mode."""
+        return self.access.mode is AccessMode.DEVELOPMENT
 
     @property
     def fresh_start(self) -> str:
@@ -302,11 +310,9 @@ class Config(settings.CommonConfig):
         return f"{remedies.command(*arguments)} with an admin token in {TOKEN_VARIABLE}"
 
     def _check_non_loopback_requirements(self) -> None:
-        """On a non-loopback address, require explicit tokens, certificate and master key."""
+        """On a non-loopback address, require an explicit certificate and master key."""
         problem = ""
-        if self.tokens_file is None:
-            problem = "--tokens_file is required (the demo tokens work only on loopback)"
-        elif not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
+        if not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
             command = remedies.command("key", "make", f"{self.node_id}.master.key")
             problem = f"--master_key_file is required ({command} creates one)"
         elif not (self.cert.exists() and self.key.exists()):

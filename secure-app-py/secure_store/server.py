@@ -66,6 +66,7 @@ from secure_store.vault import routes as vault
 from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.config.reloading import POLL_INTERVAL_S
+from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.http.tls_listener import MAX_PENDING_HANDSHAKES
 from secure_store.vendor.nodekit.observability import logs
@@ -314,6 +315,7 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
     http_server = HttpServer(
         "secure-store",
         max_descriptors * (HANDSHAKE_DESCRIPTORS_DIVISOR - 1) // HANDSHAKE_DESCRIPTORS_DIVISOR,
+        Origins("https", config.access),
     )
     demo_route = demo_tokens_route(DEMO_TOKENS if config.demo_tokens else {})
     http_server.serve(SecureApi(node, config, [peer_route, demo_route, *vault.ROUTES]))
@@ -322,6 +324,7 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
         links.on_handshake_failed,
         min(MAX_PENDING_HANDSHAKES, max_descriptors // HANDSHAKE_DESCRIPTORS_DIVISOR),
     )
+    config.access.log_mode()
     await http_server.listen(listening_socket, None, listener.accept)
     process.tune_garbage_collector()
     log.info(

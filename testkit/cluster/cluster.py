@@ -17,6 +17,7 @@ from testkit.cluster.proxy_network import ProxyNetwork
 from testkit.cluster.wall_clocks import WallClocks
 
 HTTP: Final = "http"
+SECRET: Final = "a cluster secret for tests"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,8 @@ class Cluster:
         proxied: Channels whose traffic between nodes passes through one `LinkProxy` per ordered
             pair of nodes. Client requests never pass through a proxy.
         cwd: Working directory of the processes.
-        env: Extra environment variables, or a function that returns them for a given node.
+        env: Extra environment variables, or a function that returns them for a given node. A node
+            with `--tokens_file` needs a `CLUSTER_SECRET`, which defaults to `SECRET`.
         scheme: "http" or "https".
         tls: TLS context for clients. By default, certificates are not verified.
         ready_path: Path that returns 200 once a node is ready.
@@ -159,17 +161,20 @@ class Cluster:
                 index, self.size, self.root / f"data{index}", real_addresses, proxy_addresses
             )
             self.views.append(view)
-            env = self._env(view) if callable(self._env) else self._env
+            argv = self._argv(view)
+            env = dict(self._env(view) if callable(self._env) else self._env or {})
+            if any(argument.startswith("--tokens_file") for argument in argv):
+                env["CLUSTER_SECRET"] = env.get("CLUSTER_SECRET") or SECRET
             if self._wall_clocks is not None:
-                env = {**(env or {}), **self._wall_clocks.environment(index)}
+                env |= self._wall_clocks.environment(index)
             self.nodes.append(
                 NodeProcess(
                     f"node{index}",
-                    self._argv(view),
+                    argv,
                     log=self.root / f"node{index}.log",
                     cwd=self._cwd,
                     env=env,
-                    fork="LD_PRELOAD" not in (env or {}),  # A fork cannot preload a library.
+                    fork="LD_PRELOAD" not in env,  # A fork cannot preload a library.
                     namespace=self._network.namespace(index),
                 )
             )

@@ -213,6 +213,27 @@ async def cross_origin_write_is_403(target: Target) -> None:
     assert 200 <= same_origin_reply.status < 300, same_origin_reply
 
 
+async def development_node_serves_only_local_programs(target: Target) -> None:
+    """Check that proxies, rebound names and other sites get 403, except for links to the pages."""
+    path, body = target.service.post[0], json.dumps(_valid_body(target)).encode()
+    for headers in (
+        {"Host": "blog.test"},
+        {"X-Forwarded-For": "192.0.2.1"},
+        {"Forwarded": "for=192.0.2.1"},
+        {"Sec-Fetch-Site": "cross-site"},
+        {"Sec-Fetch-Site": "same-site"},
+    ):
+        for extra in ({}, {"Cookie": "a"}):  # A cookie sends a request to aiohttp.
+            _assert_error(
+                await target.request("POST", path, body=body, headers=headers | extra), 403
+            )
+            for read in ("/status", "/readyz", "/missing"):
+                _assert_error(await target.request("GET", read, headers=headers | extra), 403)
+        for page in ("/", "/docs"):
+            reply = await target.request("GET", page, headers=headers)
+            assert reply.status == (200 if "Sec-Fetch-Site" in headers else 403), reply
+
+
 async def missing_token_is_401(target: Target) -> None:
     """Check that all but the public paths require a token, if the service uses tokens."""
     if not target.service.headers:
@@ -241,17 +262,17 @@ MALFORMED_REQUESTS: Final = (
     b"GET / HTTP/9.9\r\n\r\n",
     b"GET / HTTP/1.1\r\nNo colon here\r\n\r\n",
     b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\nBad\x00Name: x\r\n\r\n",
-    b"GET /\xff\xfe HTTP/1.1\r\nHost: x\r\n\r\n",
-    b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"a" * 100_000 + b"\r\n\r\n",
-    b"GET /" + b"a" * 100_000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",
-    b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: -5\r\n\r\n",
-    b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\nhello",
-    b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n"
+    b"GET /\xff\xfe HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"a" * 100_000 + b"\r\n\r\n",
+    b"GET /" + b"a" * 100_000 + b" HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: -5\r\n\r\n",
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\nhello",
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3\r\n"
     b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-    b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nZZ\r\nhello\r\n",
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nZZ\r\nhello\r\n",
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
     b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x00" * 64,
-    b"POST /x HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n{",
+    b"POST /x HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\n{",
 )
 
 
@@ -287,6 +308,7 @@ CHECKS: Final = (
     unknown_path_is_404,
     wrong_method_is_405,
     cross_origin_write_is_403,
+    development_node_serves_only_local_programs,
     missing_token_is_401,
     malformed_http_does_not_crash_node,
 )

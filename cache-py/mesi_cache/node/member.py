@@ -124,7 +124,9 @@ class Member:
             hosted_by=hosted_by,
             replacement_ms=REPLACEMENT_TIMEOUT_MS if expect_replacement else 0,
         )
-        self._server = HttpServer(SERVER_NAME, max_connections)
+        self._server = HttpServer(
+            SERVER_NAME, max_connections, Origins(config.scheme, config.access)
+        )
         self._common_metrics = CommonMetrics(
             SERVER_NAME,
             config.node_id,
@@ -188,6 +190,7 @@ class Member:
         return node
 
     async def _listen(self) -> None:
+        self.resources.config.access.log_mode()
         await self._server.listen(self.resources.listener, self._tls.server if self._tls else None)
 
     async def _wait_at_gate(
@@ -238,7 +241,6 @@ class Member:
                         all_routes,
                         "Coherent cache",
                         __version__,
-                        warnings=config.token_warnings(config.addr),
                         status_types=(cluster_responses.Status,),
                         metrics_types=(documented_responses.NodeMetrics,),
                         error_type=documented_responses.Error,
@@ -254,7 +256,6 @@ class Member:
                 ),
                 metrics,
                 nat=config.nat(config.advertise_addr or config.addr),
-                origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
                 tokens=self._tokens,
                 max_body_bytes=config.max_body_bytes,
             )

@@ -292,7 +292,6 @@ class NodeDriver(ClientCalls):
         """Return descriptions of problems that do not prevent the node from serving."""
         loss = self._memory.replication_file.state.unaccepted_loss
         return [
-            *self._config.token_warnings(self._config.addr),
             *self._memory.warnings,
             *self._memory.repairs.values(),
             *self._disk_monitor.warnings(),

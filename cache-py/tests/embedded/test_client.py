@@ -53,7 +53,8 @@ async def test_large_batches_are_split(tmp_path: Path, monkeypatch: pytest.Monke
         assert await cache.get_many([*values, "absent"]) == values
 
 
-async def test_read_token_cannot_write(tmp_path: Path) -> None:
+async def test_read_token_cannot_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CLUSTER_SECRET", "secret")
     tokens = [{"name": "shop", "right": "read", "sha256": hashlib.sha256(b"secret").hexdigest()}]
     (tmp_path / "tokens").write_text(json.dumps(tokens), encoding="utf-8")
     async with (

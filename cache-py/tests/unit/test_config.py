@@ -25,7 +25,8 @@ def test_walkthrough_flags_are_sufficient() -> None:
 
 def test_advertised_address_is_the_member_url() -> None:
     parsed = config.parse(
-        [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", "--peers=http://a:1,http://b:1"], {}
+        [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", "--insecure", "--peers=http://a:1,http://b:1"],
+        {},
     )
     assert (parsed.url, parsed.peers, parsed.addr.port) == ("http://a:1", ("http://b:1",), 8000)
 
@@ -111,12 +112,24 @@ def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> No
     ],
 )
 def test_peers_decides_whether_node_joins(peers: str, join: str, expected: object) -> None:
-    flags = [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", f"--peers={peers}", f"--join={join}"]
+    flags = [
+        *WALKTHROUGH_FLAGS,
+        "--advertise_addr=a:1",
+        "--insecure",
+        f"--peers={peers}",
+        f"--join={join}",
+    ]
     parsed = config.parse(flags, {})
     assert (parsed.peers, parsed.join) == expected
 
 
 def test_initial_node_rejects_the_address_of_another_cluster() -> None:
-    flags = [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", "--peers=a:1,b:1", "--join=c:1"]
+    flags = [
+        *WALKTHROUGH_FLAGS,
+        "--advertise_addr=a:1",
+        "--insecure",
+        "--peers=a:1,b:1",
+        "--join=c:1",
+    ]
     with pytest.raises(config.ConfigError, match="http://c:1 is not in --peers"):
         config.parse(flags, {})

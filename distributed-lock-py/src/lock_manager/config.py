@@ -10,6 +10,7 @@ from copy import copy
 from dataclasses import dataclass, field
 
 from lock_manager.vendor.nodekit.config import settings
+from lock_manager.vendor.nodekit.config.access import Access, choose_access
 from lock_manager.vendor.nodekit.config.address_settings import (
     addr_setting,
     advertise_addr_setting,
@@ -122,6 +123,7 @@ class Config(settings.NodeConfig):
     snapshot_entries: int = setting(
         positive_int, "Maximum number of log entries between snapshots.", default=20_000
     )
+    access: Access = field(init=False)
     position: int = field(init=False, default=0)
     has_peers_flag: bool = field(init=False, default=False)
 
@@ -137,8 +139,9 @@ class Config(settings.NodeConfig):
             self._check_join()
         else:
             self._resolve_peers()
-        self.require_cluster_secret(self.listen_flag("raft"), self.raft_addr)
-        self.require_cluster_secret(self.listen_flag("http"), self.http_addr)
+        vars(self)["access"] = choose_access(
+            self, self.raft_addr, self.http_addr, self.public_raft_addr, self.public_http_addr
+        )
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
             raise ConfigError(
                 f"--election_timeout_ms: {self.election_timeout_ms} must be at least twice "

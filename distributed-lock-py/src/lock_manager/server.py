@@ -137,14 +137,13 @@ class _Server:
         self._server_ssl = tls.server if tls else None
         self._client_ssl = tls.client if tls else None
         self._tokens = tokens
-        # Without a cluster secret, a client could pose as a peer and thereby bypass the tokens.
-        self._trusts_peers = config.cluster_secret is not None or tokens is None
         self._directory = ClosedDirectory(config)
         self._lifecycle = self._directory.lifecycle
         self._stop_event = process.create_stop_event()
-        self._clients = HttpServer(NAME, process.raise_descriptor_limit())
+        origins = Origins(config.scheme, config.access)
+        self._clients = HttpServer(NAME, process.raise_descriptor_limit(), origins)
         peer_connections = self._clients.max_connections // PEER_CONNECTIONS_DIVISOR
-        self._peers = HttpServer(NAME, max(MIN_PEER_CONNECTIONS, peer_connections))
+        self._peers = HttpServer(NAME, max(MIN_PEER_CONNECTIONS, peer_connections), origins)
         self._common_metrics = CommonMetrics(
             "lock-manager",
             config.node_id,
@@ -214,7 +213,7 @@ class _Server:
             )
 
         report(", ".join(map(str, self._config.join_addrs)))
-        await self._clients.listen(self._http_socket, self._server_ssl)
+        await self._listen_for_clients()
         systemd.report_started("not ready: waiting to join")
         join_task = asyncio.create_task(request_position(self._config, self._client_ssl, report))
         tasks = join_task, asyncio.create_task(self._stop_event.wait())
@@ -249,7 +248,7 @@ class _Server:
             directory.inspect,
             inquiries,
             stop_event=self._stop_event,
-            listen=lambda: self._clients.listen(self._http_socket, self._server_ssl),
+            listen=self._listen_for_clients,
             survey_s=SURVEY_S,
             is_usable=is_usable,
         )
@@ -267,15 +266,17 @@ class _Server:
         A node with two ports accepts peers on both, because nodes with `--addr` know only its
         client address.
         """
-        config = self._config
         routes = [
             Route("GET", path, handler, "", None, streams=True)
             for path, handler in handlers.items()
         ]
-        if config.has_one_port:
-            return routes
-        self._peers.serve(Api(NAME, routes, Metrics(), fallback_error=_wrong_port_error))
-        return routes if self._trusts_peers else ()
+        if not self._config.has_one_port:
+            self._peers.serve(Api(NAME, routes, Metrics(), fallback_error=_wrong_port_error))
+        return routes
+
+    async def _listen_for_clients(self) -> None:
+        self._config.access.log_mode()
+        await self._clients.listen(self._http_socket, self._server_ssl)
 
     async def _stop_listening(self) -> None:
         if not self._clients.is_stopping:
@@ -290,11 +291,11 @@ class _Server:
             PeerProxy(node.monitor.peer_urls, self._client_ssl, "lock_manager"),
             Forwarder(self._client_ssl, "lock_manager"),
         )
-        joins = JoinListener(config, partial(node.admission.admit, may_add=self._trusts_peers))
+        joins = JoinListener(config, node.admission.admit)
         peer_routes = self._serve_peers({LINK_PATH: links.accept, JOIN_PATH: joins.accept})
         self._clients.serve(self._build_api(node, metrics, events, proxy, forwarder, peer_routes))
         await self._lifecycle.wait_until_recorded()
-        await self._clients.listen(self._http_socket, self._server_ssl)
+        await self._listen_for_clients()
         process.tune_garbage_collector()
         self._log_addresses()
         exit_code = await self._wait_for_end(node)
@@ -387,7 +388,6 @@ class _Server:
             status_types=(NodeStatus,),
             metrics_types=(NodeMetrics,),
             error_type=Error,
-            warnings=config.token_warnings(config.http_addr),
             current_warnings=node.monitor.warnings,
             common_metrics=self._common_metrics,
         )
@@ -396,7 +396,6 @@ class _Server:
             (*client_routes, *peer_routes),
             metrics,
             nat=nat,
-            origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=self._tokens,
             max_body_bytes=config.max_body_bytes,
         )

@@ -163,7 +163,7 @@ async def test_idle_connections_to_peer_port_do_not_exhaust_descriptors(tmp_path
         for _ in range(150):
             reader, writer = await asyncio.open_connection(*address)
             idle.enter_context(closing(writer))
-            writer.write(b"GET /healthz HTTP/1.1\r\nHost: node\r\n\r\n")
+            writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
             with suppress(ConnectionError):
                 # Wait until the node has responded or closed the connection.
                 await reader.readline()

@@ -81,22 +81,6 @@ async def test_unsuitable_nodes_do_not_change_the_cluster(service):
     assert len((await service.cluster.call("/status"))["peers"]) == 3
 
 
-@simulated(size=1)
-async def test_join_needs_an_admin_if_there_are_tokens_but_no_secret(service):
-    cluster, first = service.cluster, service.machines[0]
-    cluster.write_tokens({})
-    first.kill()
-    cluster.one_port_flags[first.name] = []
-    first.start()
-    second = join(service, first)
-    await asyncio.sleep(5)
-    assert "members add" in (await readiness(service, second))[1]
-    assert len((await cluster.call("/status"))["peers"]) == 1
-    addresses = dict.fromkeys(("raft_addr", "http_addr"), f"{cluster.host(second)}:8000")
-    await cluster.call("/admin/members", {"action": "add", "id": second.name, **addresses})
-    await until_voters(service, 2)
-
-
 @simulated()
 async def test_initial_nodes_warn_only_once_they_are_no_majority(service):
     for size in (4, 5, 6):

@@ -73,14 +73,15 @@ def test_invalid_flag_gives_one_line_error_naming_it(
     assert "\n" not in str(error.value)
 
 
-def test_non_loopback_address_requires_secret() -> None:
+def test_non_loopback_address_requires_credentials() -> None:
     changes = {
         "http_addr": "0.0.0.0:8000",
         "peer_http_addrs": "0.0.0.0:8000,127.0.0.1:8001,127.0.0.1:8002",
     }
     with pytest.raises(ConfigError, match="non-loopback address"):
         parse(argv(**changes), {})
-    assert parse(argv(**changes), {"CLUSTER_SECRET": "s"}).cluster_secret.values == (b"s",)
+    with pytest.raises(ConfigError, match="--tokens_file"):
+        parse(argv(**changes), {"CLUSTER_SECRET": "s"})
     assert parse([*argv(**changes), "--insecure"], {}).cluster_secret is None
     assert "s3cret" not in repr(parse(argv(), {"CLUSTER_SECRET": "s3cret"}))
 

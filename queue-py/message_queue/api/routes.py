@@ -18,7 +18,6 @@ from message_queue.vendor.nodekit.http import health
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
-from message_queue.vendor.nodekit.http.origins import Origins
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.static import StaticFiles
 from message_queue.vendor.nodekit.observability.common_metrics import CommonMetrics
@@ -75,7 +74,6 @@ def build_api(
         queue_routes,
         "Message queue",
         __version__,
-        warnings=config.token_warnings(config.addr),
         current_warnings=current_warnings,
         status_types=(NodeStatus,),
         metrics_types=(NodeMetrics,),
@@ -86,12 +84,10 @@ def build_api(
         access.cluster_wide(route) if route.path.startswith(("/admin/", "/metrics")) else route
         for route in public_routes
     )
-    origins = Origins(config.scheme, config.addr, config.public_addr)
     return create_api(
         NAME,
         (*public_routes, *peer_routes),
         metrics,
-        origins=origins,
         nat=config.nat(config.public_addr),
         tokens=tokens,
         max_body_bytes=config.max_body_bytes,

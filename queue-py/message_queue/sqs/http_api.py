@@ -77,6 +77,11 @@ class SqsApi(Api):
         ]
         self.route_table = _RouteTable([*native_routes, *sqs_routes])
 
+    def admit(self, route: Route | None, request: web.BaseRequest) -> None:
+        """Reject another site's `GET /?Action=…`, although that site may link to `GET /`."""
+        if self.origins is not None and "Action" in request.query:
+            self.origins.check(request.method, request.headers, None)
+
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         """Report an oversized SQS request as SQS does, because SDKs cannot parse a native error."""
         if not (error.status == 413 and _is_action(request)):

@@ -32,6 +32,7 @@ from message_queue.metrics import Metrics
 from message_queue.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.http.origins import Origins
 from message_queue.vendor.nodekit.http.server import Connection, HttpServer
 from queue_support.http_requests import (
     GARBLED_PARTITION,
@@ -222,8 +223,8 @@ class RawConnection:
 class RecordingServer(HttpServer):
     """An HTTP server that records its connections and counts those handed over to aiohttp."""
 
-    def __init__(self, node: FakeNode) -> None:
-        super().__init__(NAME)
+    def __init__(self, node: FakeNode, origins: Origins) -> None:
+        super().__init__(NAME, origins=origins)
         self.node = node
         self.address: Address = ("", 0)
         self.clients: list[Connection] = []
@@ -248,11 +249,12 @@ async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator
             "--peers=127.0.0.1:8000",
             f"--dataDir={tmp_path}",
             "--max_body_bytes=2000",
+            "--insecure",  # Some requests come through a proxy.
         ]
     )
     node = FakeNode()
     service = cast("Service", node)
-    server = RecordingServer(node)
+    server = RecordingServer(node, Origins(config.scheme, config.access))
     streams = Streams(service, node.metrics, config.max_body_bytes, StepScheduler())
     server.serve(build_api(service, config, node.metrics, EventHub(), streams, tokens))
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -7,7 +7,7 @@ import msgspec
 from message_queue.core.ids import message_id
 
 HEADERS = b"Host: 127.0.0.1:8000\r\nAccept: */*\r\nX-Request-Id: r-1\r\n"
-PROBLEM_JSON_HEADERS = b"Host: x\r\nAccept: application/problem+json\r\n"
+PROBLEM_JSON_HEADERS = b"Host: localhost\r\nAccept: application/problem+json\r\n"
 UNAVAILABLE_PARTITION, GARBLED_PARTITION, WAITING_PARTITION = 62, 61, 60
 """Partitions for which `FakeNode` simulates a failure or a delay.
 
@@ -75,7 +75,9 @@ COMMON_REQUESTS = {
     "long name": produce("ü" * 200),
     "own request id": produce("q", b"host: a\r\nX-REQUEST-ID: a.b:c-\r\n"),
     "keep-alive": produce("q", HEADERS + b"Connection: Keep-Alive\r\n"),
-    "no request id": produce("q", b"Host: a\r\nUser-Agent: x\r\nContent-Type: text/plain\r\n"),
+    "no request id": produce(
+        "q", b"Host: localhost\r\nUser-Agent: x\r\nContent-Type: text/plain\r\n"
+    ),
     "behind a proxy": produce("q", HEADERS + b"Via: 1.1 x\r\nX-Forwarded-For: 1.2.3.4, 5\r\n"),
     "traced": produce("q", HEADERS + b"traceparent: 00-1-2-01\r\n"),
     "ready": get(b"/consume?queue=ready"),
@@ -140,8 +142,8 @@ UNUSUAL_REQUESTS = {
     "problem": post(b"/produce", b"{", PROBLEM_JSON_HEADERS),
     "same origin": produce("q", HEADERS + b"Origin: http://127.0.0.1:8000\r\n"),
     "foreign origin": produce("q", HEADERS + b"Origin: http://evil\r\n"),
-    "odd request id": produce("q", b"Host: x\r\nX-Request-Id: a b\r\n"),
-    "empty request id": produce("q", b"Host: x\r\nX-Request-Id:\r\n"),
+    "odd request id": produce("q", b"Host: localhost\r\nX-Request-Id: a b\r\n"),
+    "empty request id": produce("q", b"Host: localhost\r\nX-Request-Id:\r\n"),
     "two request ids": produce("q", HEADERS + b"x-request-id: r-2\r\n"),
     "connection close": produce("q", HEADERS + b"Connection: close\r\n"),
     "HTTP/1.0": produce("q").replace(b"HTTP/1.1", b"HTTP/1.0"),

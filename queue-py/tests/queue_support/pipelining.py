@@ -41,12 +41,12 @@ class Pipeline:
 
 
 def get_request(path: str) -> bytes:
-    return f"GET {path} HTTP/1.1\r\nHost: q\r\n\r\n".encode()
+    return f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 
 
 def post_request(path: str, body: object) -> bytes:
     text = msgspec.json.encode(body)
-    return b"POST %b HTTP/1.1\r\nHost: q\r\nContent-Length: %d\r\n\r\n%b" % (
+    return b"POST %b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (
         path.encode(),
         len(text),
         text,

@@ -298,6 +298,10 @@ def test_get_runs_actions_but_not_for_a_web_page(cluster: Cluster, sqs: Any) -> 
     )
     url = create(sqs, "browsed")
     assert send_form(f"{url}?Action=DeleteQueue", **{"User-Agent": "Mozilla/5.0"})[0] == 403
+    link = f"{cluster.urls[0]}/?Action=DeleteQueue&QueueUrl={url}"
+    with pytest.raises(HTTPError, match="403") as rejection:
+        urlopen(Request(link, headers={"Sec-Fetch-Site": "same-site"}), timeout=20)  # noqa: S310
+    rejection.value.close()
     assert sqs.get_queue_url(QueueName="browsed")["QueueUrl"] == url
 
 

@@ -15,7 +15,7 @@ from message_queue.config import parse
     ],
 )
 def test_both_flags(peers: str, join: str, position: int, joins: bool) -> None:
-    flags = ["--id=b", "--addr=127.0.0.1:1", "--advertise_addr=b:1"]
+    flags = ["--id=b", "--addr=127.0.0.1:1", "--advertise_addr=b:1", "--insecure"]
     config = parse([*flags, f"--peers={peers}", f"--join={join}"], {})
     assert (config.position, bool(config.join)) == (position, joins)
     assert bool(config.peers) == (position >= 0)

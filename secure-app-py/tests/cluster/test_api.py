@@ -403,7 +403,7 @@ async def test_watch_is_filtered_and_ends_on_revocation(
     host, port = cluster.views[0].bind().split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
     writer.write(
-        f"GET /watch?prefix=w/ HTTP/1.1\r\nHost: x\r\n"
+        f"GET /watch?prefix=w/ HTTP/1.1\r\nHost: localhost\r\n"
         f"Authorization: Bearer {created['token']}\r\n\r\n".encode()
     )
     async with asyncio.timeout(20):

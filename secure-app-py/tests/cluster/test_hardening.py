@@ -88,7 +88,9 @@ async def test_fuzzed_requests_are_rejected_without_effect(tmp_path: Path) -> No
             for _ in range(150):
                 token = "".join(rng.choices(letters, k=rng.randrange(60)))
                 scheme = rng.choice(["Bearer", "bearer", "Basic", "", "Bearer Bearer"])
-                head = f"POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: {scheme} {token}x\r\n"
+                head = (
+                    f"POST /set HTTP/1.1\r\nHost: localhost\r\nAuthorization: {scheme} {token}x\r\n"
+                )
                 body = '{"key":"fuzz","value":1}'
                 head += f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
                 reply = await client.raw((head + body).encode())
@@ -113,7 +115,7 @@ async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
         _, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
         body = b'{"key":"k","value":"after"}'
         writer.write(
-            b"POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer token-admin-123\r\n"
+            b"POST /set HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer token-admin-123\r\n"
             b"X-Request-Id: went-away\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
         )
 

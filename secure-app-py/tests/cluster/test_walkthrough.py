@@ -80,7 +80,8 @@ async def test_rejections_follow_rfc_6750_and_have_security_headers(tmp_path: Pa
         token_in_url = await http_get(client, "/get?key=a&access_token=x", **ADMIN)
         assert token_in_url.status == 400
         two_headers = await client.raw(
-            b"GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer token-admin-123\r\n"
+            b"GET /get?key=a HTTP/1.1\r\nHost: localhost\r\n"
+            b"Authorization: Bearer token-admin-123\r\n"
             b"Authorization: Bearer token-user-ABC\r\nConnection: close\r\n\r\n"
         )
         assert isinstance(two_headers, Reply)

@@ -165,7 +165,7 @@ async def open_stream(
     """Open a stream and read past its first comment. HTTP/1.0 avoids chunked encoding."""
     host, port = cluster.views[index].bind().split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
-    lines = [f"GET {path} HTTP/1.0", "Host: x", f"Authorization: Bearer {token}", *headers]
+    lines = [f"GET {path} HTTP/1.0", "Host: localhost", f"Authorization: Bearer {token}", *headers]
     writer.write("\r\n".join([*lines, "", ""]).encode())
     try:
         async with asyncio.timeout(20):

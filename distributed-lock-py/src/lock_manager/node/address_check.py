@@ -12,7 +12,6 @@ def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator
 
     `raft_host` and `http_host` are the IP addresses that the listening sockets are bound to.
     """
-    yield from config.token_warnings(config.http_addr)
     if len(config.peers) == 1:
         return
     ports = (

@@ -50,24 +50,21 @@ async def request_position(
 class Admission:
     """A member's handling of join requests."""
 
-    def __init__(
-        self, config: Config, core: RaftCore, directory: MemberDirectory, admin: AdminOperations
-    ) -> None:
-        self._config = config
+    def __init__(self, core: RaftCore, directory: MemberDirectory, admin: AdminOperations) -> None:
         self._core = core
         self._directory = directory
         self._admin = admin
         # A repeated request must not find the uncommitted entry of the previous one.
         self._lock = asyncio.Lock()
 
-    async def admit(self, request: JoinRequest, *, may_add: bool) -> JoinResponse:
-        """Return the sender's position, after adding it if it is new and `may_add` is true."""
+    async def admit(self, request: JoinRequest) -> JoinResponse:
+        """Return the sender's position, after adding it if it is new."""
         try:
             node_name(request.node_id)
             parse_advertised_address(request.raft_addr)
             parse_advertised_address(request.http_addr)
             async with self._lock:
-                return await self._admit(request, may_add=may_add)
+                return await self._admit(request)
         except NotLeaderError:
             return JoinResponse(reason="the cluster has no leader")
         except ApiError as error:
@@ -75,18 +72,12 @@ class Admission:
         except ValueError as error:
             return JoinResponse(reason=str(error))
 
-    async def _admit(self, request: JoinRequest, *, may_add: bool) -> JoinResponse:
+    async def _admit(self, request: JoinRequest) -> JoinResponse:
         core, directory = self._core, self._directory
         if not core.is_leader and (leader := core.configuration.get(core.leader_id or 0)):
             leader_addr = directory.raft_addr(leader)
             return JoinResponse(reason="the leader has changed", leader_addr=leader_addr)
         member = directory.find(core.configuration, request.node_id)
-        if member is None and not may_add:
-            addresses = f"--raft_addr={request.raft_addr}", f"--http_addr={request.http_addr}"
-            command = self._config.admin_command("members", "add", request.node_id, *addresses)
-            return JoinResponse(
-                reason=f"the cluster has tokens but no cluster secret, so run {command}"
-            )
         if member is not None and (addr := directory.raft_addr(member)) != request.raft_addr:
             return JoinResponse(
                 reason=f"the member at {addr} also has the ID {request.node_id}. Remove that "

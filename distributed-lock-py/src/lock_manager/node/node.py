@@ -266,7 +266,7 @@ class LockNode:
             links=self.links,
             metrics=metrics,
         )
-        self.admission = Admission(config, self._core, self._directory, self.admin)
+        self.admission = Admission(self._core, self._directory, self.admin)
         self.raft_observer = (
             RaftObserver(self._core, self._directory.display_name, self._now_ms)
             if config.classroom

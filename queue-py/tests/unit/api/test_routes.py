@@ -12,7 +12,7 @@ from message_queue.vendor.nodekit.http import server
 from queue_support.fake_node import FakeNode, RecordingServer, connected, serving
 from queue_support.http_requests import COMMON_REQUESTS, UNUSUAL_REQUESTS, UNUSUAL_STATUSES, get
 
-CLOSING_REQUEST = get(b"/status", b"Host: a\r\nX-Request-Id: last\r\nConnection: close\r\n")
+CLOSING_REQUEST = get(b"/status", b"Host: localhost\r\nX-Request-Id: last\r\nConnection: close\r\n")
 _VARIABLE_HEADERS = re.compile(rb"(?<=Date: )[^\r]+|(?<=X-Request-Id: )[0-9a-f]{12}-[0-9a-f]+")
 
 

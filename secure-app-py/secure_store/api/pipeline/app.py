@@ -29,7 +29,6 @@ from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.config import Config
-from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.http import routes
 from secure_store.vendor.nodekit.http.application import (
     Api,
@@ -37,7 +36,6 @@ from secure_store.vendor.nodekit.http.application import (
     run_handler,
 )
 from secure_store.vendor.nodekit.http.errors import ApiError, internal_error
-from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.observability.request_log import (
@@ -70,12 +68,6 @@ class SecureApi(Api):
             "secure-store",
             (*ROUTES, *extra_routes),
             service.metrics,
-            origins=Origins(
-                "https",
-                config.addr,
-                parse_address(config.url.removeprefix("https://")),
-                has_secret_tokens=not config.demo_tokens,
-            ),
             max_body_bytes=config.max_body_bytes,
             headers=SECURITY_HEADERS,
             nat=config.nat,

@@ -25,6 +25,7 @@ from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WITNESS_PATH, WITNESS_SERVICE
 from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.lifecycle.disk.errors import is_busy
@@ -160,7 +161,9 @@ class Startup:
         def readyz(_: Request) -> None:
             raise waiting_error(self._lifecycle)
 
-        server = HttpServer(PEER_SERVICE, process.raise_descriptor_limit() // 4)
+        self._config.access.log_mode()
+        origins = Origins("https", self._config.access)
+        server = HttpServer(PEER_SERVICE, process.raise_descriptor_limit() // 4, origins)
         await serve_links_only(
             server,
             listening_socket,

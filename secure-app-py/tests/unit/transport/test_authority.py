@@ -17,6 +17,8 @@ def test_each_link_accepts_only_its_own_host(tmp_path: Path) -> None:
     flags = ["--id=a", "--addr=127.0.0.1:1", "--advertise_addr=a:1", "--peers=a:1,b:1"]
     flags += [f"--tls_cert={tmp_path / 'a'}", f"--tls_key={tmp_path / 'a.key'}"]
     flags += [f"--tls_ca={tmp_path / 'ca'}", "--witness=witness:1"]
+    (tmp_path / "tokens.json").write_text("[]")
+    flags.append(f"--tokens_file={tmp_path / 'tokens.json'}")
 
     def accepted_hosts(tls: Tls) -> list[str]:
         return [host for host, pem in pems.items() if tls.is_peer(ssl.PEM_cert_to_DER_cert(pem))]
