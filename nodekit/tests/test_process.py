@@ -51,6 +51,17 @@ def test_data_dir_belongs_to_one_node_and_one_process(tmp_path: Path) -> None:
         open_as(path, "n1")
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no file modes")
+def test_data_dir_is_made_private_unless_it_is_shared(tmp_path: Path) -> None:
+    tmp_path.chmod(0o2775)
+    open_as(tmp_path, "n1").close()
+    assert tmp_path.stat().st_mode & 0o777 == 0o700
+    tmp_path.chmod(0o1777)
+    with pytest.raises(ConfigError, match="shared with other users"):
+        open_as(tmp_path, "n1")
+    assert tmp_path.stat().st_mode & 0o7777 == 0o1777
+
+
 def test_flipped_bit_never_changes_the_identity(tmp_path: Path) -> None:
     file = tmp_path / "identity.json"
     file.write_text('{"node_id":"n1"}\n')  # The format of earlier releases.

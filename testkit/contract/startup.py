@@ -221,8 +221,22 @@ async def data_dir_of_other_node_is_rejected(service: Service, root: Path) -> No
         cluster.close()
 
 
+async def data_dir_is_private(service: Service, root: Path) -> None:
+    """Check that every start keeps other users out of the data directory."""
+    cluster, _ = _prepare_cluster(service, root)
+    directory = cluster.views[0].data_dir
+    try:
+        for _ in ("new", "existing"):
+            await cluster.start_all()
+            assert sys.platform == "win32" or directory.stat().st_mode & 0o777 == 0o700
+            await cluster.terminate_all()
+            directory.chmod(0o755)
+    finally:
+        cluster.close()
+
+
 async def non_loopback_address_requires_secrets(service: Service, root: Path) -> None:
-    """Check that a node on a non-loopback address requires a cluster secret."""
+    """Check that a node on a non-loopback address requires credentials."""
     cluster, flags = _prepare_cluster(service, root)
     try:
         for channel in service.channels:
@@ -297,6 +311,7 @@ CHECKS: Final = (
     peer_list_without_self_is_rejected,
     port_in_use_is_rejected,
     data_dir_of_other_node_is_rejected,
+    data_dir_is_private,
     non_loopback_address_requires_secrets,
     shutdown_is_clean_and_fast,
     service_runs_standalone,

@@ -17,6 +17,7 @@ from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.directory.replication_file import stored_replication_file
+from mesi_cache.vendor.nodekit.system.files import is_private
 from mesi_cache.vendor.nodekit.system.sqlite import IOERR_CORRUPTFS
 from testkit.file_systems import placeholder_inodes, sqlite_error
 from testkit.mistakes.runner import run_scenario, run_seed
@@ -123,6 +124,7 @@ def test_databases_without_their_directories_form_no_new_cluster(
         await cluster.until_healthy()
         await data.write()
         await asyncio.sleep(3)
+        assert all(map(is_private, tmp_path.glob("*.db*")))
         if remedy == "undo":
             await data.write()  # Only the logs have these values.
         for host in hosts:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from lock_manager.vendor.nodekit.system.files import is_private
 from lock_support.cluster import LockCluster, make_cluster
 from lock_support.command_line import lock_manager, started
 from testkit.cluster import until
@@ -37,6 +38,7 @@ async def test_backup_restores_into_new_cluster_with_higher_tokens(tmp_path: Pat
         groups = [[{"lock_name": f"{i}-{j}"} for j in range(60)] for i in range(30)]
         await asyncio.gather(*(acquire(old, None, locks=group) for group in groups))
         assert "saved 1801 holds" in (await lock_manager(old.urls, "backup", file)).stdout
+        assert is_private(Path(file))
         last_token = (await acquire(old, "after the backup", "cyd"))["fencing_token"]
 
     async with make_cluster(tmp_path / "new") as new:

@@ -44,7 +44,7 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
     if (path / RESTORE_TEMP_DIR).exists():
         raise DirectoryError(f"{path} contains an unfinished restore: empty it and restore again")
     try:
-        directory = DataDir.open(path, Identity, check_identity, private=True)
+        directory = DataDir.open(path, Identity, check_identity)
     except DamagedIdentityError as e:
         raise DirectoryError(
             f"{e}: if the directory belongs to {identity}, move that file away and start again"

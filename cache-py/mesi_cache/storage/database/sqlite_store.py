@@ -15,7 +15,7 @@ import sqlite3
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, batched, islice, takewhile
@@ -67,6 +67,7 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import (
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
 from mesi_cache.vendor.nodekit.system import files
+from mesi_cache.vendor.nodekit.system.files import make_private
 
 MAX_ORIGIN_VERSIONS = 100_000
 # The writer thread also syncs the log, so it must not wait long for another process's lock.
@@ -172,6 +173,10 @@ class SqliteFile:
         require_access(path)
         try:
             self._writer = self._reader = self._connect()  # Keeps `close` safe if the setup fails.
+            # The file may be outside the private data directory. New journals get its mode.
+            for suffix in ("", "-wal"):
+                with suppress(FileNotFoundError, PermissionError):  # Another owner's choice stays.
+                    make_private(Path(f"{path}{suffix}"))
             has_checksums = row_checksums.has_checksums(self._writer)
             if not has_checksums:  # This takes effect only in a new file. See `free_space.py`.
                 self._writer.execute("PRAGMA auto_vacuum=INCREMENTAL")

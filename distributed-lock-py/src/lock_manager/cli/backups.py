@@ -56,7 +56,7 @@ def backup(connection: Connection, file: str) -> None:
         if path.exists() and not path.is_file():  # A pipe or a device must not be replaced.
             path.write_bytes(data)
             return  # It may be standard output, so print nothing.
-        files.write_durably(path, data)
+        files.write_durably(path, data, is_secret=True)
     except OSError as error:
         commands.fail(f"cannot write {file}: {error.strerror}", 1)
     terminal.echo(f"saved {_count_holds(document)} to {terminal.escape(file)}")
