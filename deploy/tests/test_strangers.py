@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import ExitStack, aclosing, asynccontextmanager
@@ -15,7 +16,7 @@ import pytest
 
 from lock_manager import LockClient
 from mesi_cache import CacheUnavailable
-from nodekit.client.confirmations import is_false_confirmation
+from nodekit.client.confirmations import ABSENCE_ERRORS, is_false_confirmation
 from nodekit.client.messages import Request, Response, Safety
 from scripts.tests.releases import main_file_of, send, service_cluster
 from scripts.tests.strangers import ANSWERS, OK, Answer, run_stranger
@@ -249,6 +250,17 @@ async def test_every_documented_success_is_recognized(clusters, service):
         for request, body in successes
         if is_false_confirmation(LAYOUTS[service].package, request, Response(200, {}, body))
     ] == []
+
+
+def test_every_error_for_an_absent_item_is_recognized():
+    errors = {
+        error
+        for service, layout in LAYOUTS.items()
+        for path in (main_file_of(service).parent / layout.package).rglob("*.py")
+        if not {"vendor", "vault", "sqs"} & {*path.parts}
+        for error in re.findall(r'404,\s+(?:{"error": )?"([^"]+)"', path.read_text("utf-8"))
+    }
+    assert errors - {"Not found"} == ABSENCE_ERRORS
 
 
 async def test_memoize_stores_its_result_in_the_cache(clusters, root):

@@ -1,8 +1,8 @@
-"""The recognition of a node's successful response by its body.
+"""The recognition of a node's response by its body.
 
 A node names its service in the `Server` header, but a proxy may replace that header and remove all
 others. Only the body then distinguishes a node from another program that has taken over the node's
-address, and returns 200 to every request. This protects against accidents. Only TLS protects
+address, and returns 200 or 404 to every request. This protects against accidents. Only TLS protects
 against a server that imitates a node.
 """
 
@@ -88,6 +88,27 @@ _FORMS: dict[str, dict[str, tuple[str, ...]]] = {
         "GET /list": ("keys",),
     },
 }
+# The errors with which a node reports that an item does not exist. A node has all routes that the
+# clients use, so any other 404 proves nothing about the item.
+ABSENCE_ERRORS = frozenset(
+    {
+        *(f"{item} not found" for item in ("Key", "Message", "Delivery")),
+        *(f"{item} not found" for item in ("Token", "Role", "AppRole", "Secret ID")),
+        *(f"No such {item}" for item in ("queue", "topic", "subscription", "node", "member")),
+        "Not a member",
+        "No head of another node is kept here",
+    }
+)
+
+
+def is_false_rejection(response: Response) -> bool:
+    """Return whether a response reports a client error, but not as a node would."""
+    if not 400 <= response.status < 500:
+        return False
+    error = response.fields().get("error")
+    if response.status in (404, 405):
+        return str(error) not in ABSENCE_ERRORS
+    return not isinstance(error, str)
 
 
 def is_false_confirmation(service: str, request: Request, response: Response) -> bool:

@@ -5,7 +5,7 @@ from urllib.parse import urlsplit
 
 from ..formats.json_codec import encode
 from .arguments import SERVER_HEADERS
-from .confirmations import is_false_confirmation
+from .confirmations import is_false_confirmation, is_false_rejection
 from .messages import Response
 
 REDIRECT_STATUSES = (307, 421)
@@ -126,10 +126,12 @@ def display_name(service: str) -> str:
 
 
 def _is_foreign(service: str, response: Response) -> bool:
-    """Return whether a response is a redirect, a false confirmation or a web page."""
+    """Return whether a response is a redirect, a web page, or JSON that no node would send."""
     request = response.request
-    if 300 <= response.status < 400 or (
-        request is not None and is_false_confirmation(service, request, response)
+    if (
+        300 <= response.status < 400
+        or is_false_rejection(response)
+        or (request is not None and is_false_confirmation(service, request, response))
     ):
         return True
     content_type = response.header("Content-Type")

@@ -30,6 +30,8 @@ ANSWERS = {
     "html": Answer(200, b"<html>It works!</html>", (("Content-Type", "text/html"),)),
     "list": Answer(200, b'[{"status": "ok"}]'),
     "null": Answer(200, b"null"),
+    "not-found": Answer(404, b'{"error": "Not found"}'),
+    "bad-request": Answer(400, b'{"detail": "Unknown field"}'),
     "echo": Answer(200, None, ()),
 }
 

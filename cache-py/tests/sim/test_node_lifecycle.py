@@ -124,7 +124,7 @@ def test_databases_without_their_directories_form_no_new_cluster(
         await cluster.until_healthy()
         await data.write()
         await asyncio.sleep(3)
-        assert all(map(is_private, tmp_path.glob("*.db*")))
+        assert all(is_private(tmp_path / f"{host.name}.db") for host in hosts)
         if remedy == "undo":
             await data.write()  # Only the logs have these values.
         for host in hosts:

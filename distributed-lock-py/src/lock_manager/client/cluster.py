@@ -66,18 +66,12 @@ class Cluster(NodeGroup):
         self.has_responded = False
 
     def review(self, response: Response) -> Verdict:
-        """Accept only a lock node's final decision. Gateways also return JSON errors."""
+        """Retry after any server error, because the lock manager's commands are idempotent."""
         verdict = super().review(response)
-        if verdict is not None:
-            return verdict
-        is_from_node = review.sending_service(response) is not None
-        if response.status >= 500:
+        if verdict is None and response.status >= 500:
+            is_from_node = review.sending_service(response) is not None
             return review.retry_later(response, is_from_node=is_from_node)
-        if is_from_node or response.status == 200:
-            return None
-        # A node has all routes that the client uses.
-        is_decision = "error" in response.fields() and response.status not in (404, 405)
-        return None if is_decision else review.not_a_node(self.settings.service, response)
+        return verdict
 
     async def post(
         self,
