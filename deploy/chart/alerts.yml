@@ -299,14 +299,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The replica is unavailable, so new writes are stored on only one node."
+          summary: "The replica is unavailable, so new writes fail or are stored on only one node."
           runbook_url: deploy/runbook.md#the-replica-is-disconnected
       - alert: SecureStoreReplicaDisconnected
         expr: secure_store_link_up == 0 and secure_store_is_primary == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach the primary, so its reads may be stale."
+          summary: "{{ $labels.instance }} cannot reach the primary, so it receives no writes."
           runbook_url: deploy/runbook.md#the-replica-is-disconnected
       - alert: SecureStorePeerDirectoryUnusable
         # A node that has not opened its data cannot be scraped, so its peer reports for it.

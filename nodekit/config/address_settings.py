@@ -28,13 +28,15 @@ def advertise_addr_setting(parse: Parser = parse_advertised_address, **options: 
     return setting(parse, help_text, **(defaults | options))
 
 
-def peers_setting(note: str, parse: Parser = parse_addresses) -> Any:
+def peers_setting(
+    note: str, parse: Parser = parse_addresses, default_text: str = "only this node"
+) -> Any:
     """Declare `--peers`."""
     help_text = (
         "Comma-separated advertised addresses of all initial nodes. Use the same list on every "
         f"node. {note}"
     )
-    return setting(parse, help_text, default=(), default_text="only this node")
+    return setting(parse, help_text, default=(), default_text=default_text)
 
 
 def join_setting(note: str = "", parse: Parser = parse_addresses, **options: Any) -> Any:

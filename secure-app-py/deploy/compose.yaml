@@ -1,5 +1,5 @@
-# A pair of nodes on one machine. First install the command with `pip install ..`, and create the
-# secrets in this directory:
+# A pair of nodes on one machine, which rejects writes while either node is down. First install the
+# command with `pip install ..`, and create the secrets in this directory:
 #   mkdir -m 700 secrets && cd secrets
 #   secure-store cert --host 127.0.0.1 --host nodea --host nodeb
 #   secure-store key make nodeA.key

@@ -76,12 +76,14 @@ class Config(settings.CommonConfig):
         default_text="--addr, or a host from --tls_cert",
     )
     peers: tuple[Address, ...] = peers_setting(
-        "The first is the initial primary, and the second is its replica."
+        "The first is the initial primary, and the second is its replica. A new single node must "
+        "list itself.",
+        default_text="none, so an empty node waits for its primary",
     )
     replica: str | None = setting(
         _parse_url,
-        "Address of the replica, instead of --peers. A new node with this flag becomes the "
-        "primary.",
+        "Address of the replica, instead of --peers. A new node with this flag waits for the "
+        "replica, and becomes the primary if that is empty too.",
         default=None,
     )
     primary: str | None = setting(
@@ -99,12 +101,13 @@ class Config(settings.CommonConfig):
     )
     mode: Mode | None = setting(
         lambda text: Mode(one_of("available", "strict")(text)),
-        "Behavior while the replica is unreachable: continue alone and mark responses as "
-        "degraded (available), or reject writes (strict). The pair stores the mode, so you only "
-        "need to pass it to one node.",
+        "Behavior while the replica is unreachable: reject writes (strict), or continue alone and "
+        "mark responses as degraded (available). Without a witness, a forced promotion in "
+        "available mode loses the writes that the primary has acknowledged alone. Pass it to both "
+        "nodes.",
         flag="replication",
         default=None,
-        default_text="the current mode, initially available",
+        default_text="strict without --witness. With it, the current mode, initially available",
     )
     cert: Path = setting(
         path,
@@ -244,6 +247,11 @@ class Config(settings.CommonConfig):
         index = find_own_index(self.peers, public_addr, self.addr)
         if len(self.peers) == 2:
             vars(self)["primary" if index else "replica"] = f"https://{self.peers[1 - index]}"
+
+    @property
+    def is_single(self) -> bool:
+        """Whether `--peers` lists only this node, which may therefore start a cluster alone."""
+        return len(self.peers) == 1
 
     @property
     def initial_role(self) -> Role:

@@ -24,7 +24,6 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.app import SecureApi
 from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import demo_tokens_route
-from secure_store.api.service import Availability
 from secure_store.config import Config, ConfigError, parse
 from secure_store.core.keyspace.changes import Genesis, encode_changes
 from secure_store.core.keyspace.kv import CorruptDataError
@@ -243,7 +242,7 @@ def load_state(
             last=recovered[-1].position if recovered else applied,
             visible_seq=applied.seq,
             has_replica_flag=config.replica is not None,
-            may_bootstrap=config.primary is None,
+            may_bootstrap=config.is_single,
             requested_mode=config.mode,
             fresh_cluster_id=secrets.token_hex(16),
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
@@ -417,11 +416,6 @@ def report_startup(node: StoreNode, recovered_entries: int) -> None:
     # `HealthLog` reports an approaching expiry.
     for problem in certificate_problems(config.cert, *pin_files, min_days=0):
         log.warning("%s", problem)
-    if config.peer_certs and node.routing.availability() is Availability.EMPTY:
-        log.warning(
-            "this node has no data, and its first write will start a new cluster: if it is meant "
-            "to be a replica, restart it with --primary"
-        )
     if node.engine.state.is_unverified_copy and not node.engine.state.standing.is_outdated:
         log.warning(
             "%s is a copy, which may be outdated, so this node serves no data until it has reached "

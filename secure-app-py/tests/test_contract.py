@@ -19,7 +19,9 @@ SERVICE_DIR = Path(__file__).resolve().parents[1]
 def flags(view: NodeView) -> list[str]:
     """Return a node's flags. As in the walkthrough, only the primary is given its peer's URL."""
     argv = [f"--id=node{view.index}", f"--addr={view.bind()}", f"--data_dir={view.data_dir}"]
-    if view.index == 0 and view.size > 1:
+    if view.size == 1:
+        argv.append(f"--peers={view.bind()}")
+    elif view.index == 0:
         argv.append(f"--replica=https://{view.real(1)}")
     return argv
 

@@ -53,8 +53,8 @@ class Availability(Enum):
     """Whether a node's data can be served. Each value is the reason that a 503 gives."""
 
     SERVING = ""
-    EMPTY = "this node is new and has not joined a cluster"  # It may still start its own.
-    WAITING = "waiting for the primary to connect"
+    EMPTY = "this node has no data, and is waiting for the primary to connect"
+    WAITING = "waiting for the primary to connect"  # It may have continued without this replica.
     CATCHING_UP = "catching up with the primary"
     NO_LEASE = NO_LEASE  # The replica may have taken over.
     CONFLICT = "the data directory conflicts with that of another node: see /readyz"

@@ -14,13 +14,10 @@ The rules are:
   route instead would add audit entries and consume the uses of a limited token.
 * Reads send `X-Read-From: primary`, because an open connection may lead to a former primary.
 * Reads fall back to the replica after `PRIMARY_WAIT_S`, because an application that cannot read its
-  secrets cannot start. The `degraded` mark keeps reads monotonic without a position in every
-  response.
+  secrets cannot start. A replica of 0.8.0 serves them even if it has missed writes, so the client
+  does not fall back after a response that is marked as `degraded`.
 * A primary that is named in a 421 is verified like any other node. If it is unreachable or
   untrusted, the client tries the configured URLs, and then has the replica forward the request.
-* A disconnected replica cannot distinguish an invalid token from one that it has missed. The client
-  keeps such a token, but looks for the primary only for `PRIMARY_WAIT_S`, because the replica
-  audits every attempt as a denial. Only a watch keeps trying.
 """
 
 import logging
@@ -47,7 +44,6 @@ from secure_store.vendor.nodekit.client.messages import (
     Safety,
     encode_headers,
 )
-from secure_store.vendor.nodekit.client.nodes import Health
 from secure_store.vendor.nodekit.client.numbering import RequestNumbering
 from secure_store.vendor.nodekit.client.review import Verdict, not_a_node
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
@@ -68,10 +64,8 @@ MAX_SINGLE_NODES = 16  # Limit on the cached connection pools for `ask`.
 ReadFrom = Literal["prefer_primary", "primary", "any"]
 
 _FROM_PRIMARY = encode_headers({"X-Read-From": "primary"})
-_FROM_ANY = encode_headers({"X-Read-From": "any"})
 _EXISTING_CLUSTER = encode_headers({"X-Existing-Cluster": "true"})
 _NO_PRIMARY_ERRORS = ("Primary is not reached", "The primary has changed", "Not ready")
-_UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a 503's `reason`
 # A 401 from these paths causes no new login. For a login, it concerns the credentials. A renewal
 # must apply to the token that the application has received, which it may have passed on.
 _TOKEN_PATHS = ("/login", "/tokens/self/renew")
@@ -96,37 +90,17 @@ class _Pair(NodeGroup):
             return not_a_node(SERVICE, response)
         return verdict
 
-    def cannot_validate_token(self, response: Response | None) -> bool:
-        """Return whether a replica could not validate the token, and no other node responds."""
-        healthy_count = sum(node.health is Health.UP for node in self.nodes)
-        return healthy_count <= 1 and _is_token_unverified(response)
-
     async def _fail_over(self, first_attempt: Exchange, limits: Limits, stall_s: float) -> Exchange:
-        """Retry a request, but only for `PRIMARY_WAIT_S` if no node can validate its token."""
-        end_s = math.inf
-
-        def review(response: Response) -> Verdict:
-            nonlocal end_s
-            if _is_token_unverified(response):
-                end_s = min(end_s, response.sent_s + PRIMARY_WAIT_S)
-            is_final = response.sent_s >= end_s and self.cannot_validate_token(response)
-            return None if is_final else self.review(response)
-
-        attempt = await Delivery(
+        """Retry a request. A write keeps its token, by which the nodes recognize the retry."""
+        return await Delivery(
             first_attempt,
             limits,
             self.settings,
             self.monitor,
             self.transport,
-            review,
+            self.review,
             keeps_token=first_attempt.request.safety is not Safety.READ,
         ).run(stall_s)
-        if (response := attempt.response) is not None and _is_token_unverified(response):
-            message = f"{response.url}: Primary is not reached: {_UNVERIFIED_TOKEN}"
-            raise errors.UnavailableError(
-                message, definite=response.definite, last_response=response
-            )
-        return attempt
 
 
 class _SingleNode(_Pair):
@@ -199,8 +173,8 @@ class Session:
 
     @property
     def _headers(self) -> bytes:
-        # If a second node is known, an empty node is a replacement that has not joined yet. It must
-        # neither report missing keys nor start a second cluster.
+        # Without this header, an empty node of 0.8.0 would report missing keys, and start a second
+        # cluster.
         return _EXISTING_CLUSTER if len(self._group.nodes) > 1 else b""
 
     async def sleep(self, duration_s: float) -> None:
@@ -322,7 +296,7 @@ class Session:
         return Request("GET", target, Safety.READ, b"", self._headers + _FROM_PRIMARY)
 
     def _any_node_request(self, target: str, url: str) -> Request:
-        return Request("GET", target, Safety.READ, b"", self._headers + _FROM_ANY, prefer=url)
+        return Request("GET", target, Safety.READ, b"", self._headers, prefer=url)
 
     async def _read_with_fallback(self, target: str) -> tuple[Response, bool]:
         """Read from the primary if it is reachable, and otherwise from the node that remains.
@@ -349,8 +323,6 @@ class Session:
                 error = e
             except errors.NodeError as e:
                 raise _convert_error(e) from None
-            if limit_s >= PRIMARY_WAIT_S and self._group.cannot_validate_token(error.last_response):
-                raise _convert_error(error)  # The replica would reject a fallback too.
             elapsed_s = now() - started_s
             if elapsed_s >= limit_s:
                 wait_s *= 2  # The nodes may be slow rather than silent.
@@ -369,7 +341,7 @@ class Session:
         if not is_fallback:
             self._track_replication(response, may_clear=True)
         elif not self._is_falling_back:
-            log.warning("the primary is unavailable: values from %s may be stale", response.url)
+            log.warning("the primary is unavailable: reading from the replica %s", response.url)
         self._is_falling_back = is_fallback
         return response, is_fallback
 
@@ -410,8 +382,7 @@ class Session:
             except errors.UnavailableError as e:
                 if not is_brief and _find_node_without_primary(e) is not None:
                     limits = one_round
-                    is_denied = _is_token_unverified(e.last_response)
-                    await self.sleep(PRIMARY_WAIT_S if is_denied else WATCH_RETRY_PAUSE_S)
+                    await self.sleep(WATCH_RETRY_PAUSE_S)
                 elif limits is one_round:
                     limits = self._limits
                 else:
@@ -441,15 +412,6 @@ def _is_foreign_not_found(response: Response) -> bool:
         and response.request is not None
         and response.request.target.partition("?")[0] in _KEY_PATHS
         and response.fields().get("error") != "Key not found"
-    )
-
-
-def _is_token_unverified(response: Response | None) -> bool:
-    """Return whether a disconnected replica has reported that it has no such valid token."""
-    return (
-        response is not None
-        and response.status == 503
-        and response.fields().get("reason") == _UNVERIFIED_TOKEN
     )
 
 

@@ -15,11 +15,10 @@ export function assessHealth(local, peer, isReady) {
   }
   if (local.role === "primary") return assessPrimary(local, isReady);
   if (local.role === "replica") return assessReplica(local, peer, isReady);
-  if (isReady) return { level: "healthy", reason: "This node is empty. It starts a new cluster at the first write, unless a primary connects first." };
   return {
     level: "unavailable",
     reason: "This node has no data yet, so reads get 503.",
-    action: `Check that the primary${local.witness ? " and the witness are" : " is"} running and can reach this node.`,
+    action: `Check that the primary${local.witness ? " and the witness are" : " is"} running and can reach this node. A new single node must list itself in --peers.`,
   };
 }
 
@@ -47,17 +46,18 @@ function assessPrimary(local, isReady) {
 
 function assessReplica(local, peer, isReady) {
   const primary = local.peer.id || "the primary";
+  const reads = local.mode === "strict" && local.in_step ? "Reads still work." : "Reads get 503, because this node may have missed writes.";
   if (local.link === "down" && peer?.role === "primary") {
     return {
       level: "degraded",
-      reason: `The primary ${primary} is running, but is not replicating to this node. Reads here may be stale.`,
+      reason: `The primary ${primary} is running, but is not replicating to this node. ${reads}`,
       action: `Open the dashboard of ${primary}, and repair the connection between the nodes.`,
     };
   }
   if (local.link === "down") {
     return {
       level: "unavailable",
-      reason: `This replica cannot reach the primary ${primary}. Writes here get 421, and reads ${isReady ? "may be stale" : "may be stale or get 503"}.`,
+      reason: `This replica cannot reach the primary ${primary}. Writes here get 421. ${reads}`,
       action: local.witness?.failover_ready
         ? `Wait. This node takes over within seconds, unless ${primary} still reaches the witness.`
         : html`Start ${primary}, or repair the connection to it. If it is lost, make sure that it is stopped, and run ${promoteCommand(local)}.`,

@@ -5,6 +5,7 @@ from functools import partial
 
 from secure_store import __version__
 from secure_store.api.keys.watch import WatchHub
+from secure_store.api.service import Availability
 from secure_store.config import Config
 from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
@@ -112,7 +113,7 @@ class Health:
         if self._engine.state.desired.repair is not None or self._disk.is_unreadable(self._keyring):
             return self._disk.problem()
         reason = self._directory.not_ready_reason() or status.not_ready_reason(
-            self._engine.state, self._audit.unavailable_reason()
+            self._engine.state, self._config, self._audit.unavailable_reason()
         )
         if reason and self._engine.state.conflict_reason and not self._directory.lifecycle.reason:
             reason += self._directory.lifecycle.fresh_start
@@ -129,6 +130,8 @@ class Health:
                 "This replica stays disconnected until its own disk recovers. Send the request to "
                 "the primary."
             )
+        if self._routing.availability() is Availability.EMPTY:
+            return self._directory.not_ready_reason() or self._routing.describe_availability()
         return self._directory.not_ready_reason() or (
             "This node cannot reach the primary. Start the primary, or promote the replica if the "
             "primary is lost."

@@ -351,7 +351,8 @@ class StoreNode:
     def on_tick(self, now_ms: int) -> None:
         """End the requests and streams that this node can no longer serve."""
         self.forwarder.abort_if_disconnected()
-        if self.routing.availability() in (Availability.NO_LEASE, Availability.CONFLICT):
+        may_miss_changes = Availability.NO_LEASE, Availability.CONFLICT, Availability.WAITING
+        if self.routing.availability() in may_miss_changes:
             self.watches.end_streams(only_if_primary_needed=False)
         elif not self.routing.accepts_writes():
             self.watches.end_streams(only_if_primary_needed=True)

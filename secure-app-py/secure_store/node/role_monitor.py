@@ -48,8 +48,7 @@ class RoleMonitor:
         checked: object = None
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            availability = self._service.routing.availability()
-            if availability not in (Availability.SERVING, Availability.EMPTY):
+            if self._service.routing.availability() is not Availability.SERVING:
                 continue  # The stored policies may be incomplete.
             await self._check_policies_file(is_first=checked is None)
             defined, static = set(self._service.view.policies.roles), self._files.tokens.value.roles

@@ -17,7 +17,6 @@ class Routing:
     """This node's role as the HTTP API sees it.
 
     Attributes:
-        has_pinned_peer: Whether the node was started with `--peer_cert` or `--tls_ca`.
         nat: The rule that identifies clients outside the nodes' network.
     """
 
@@ -26,7 +25,6 @@ class Routing:
         self._state = state
         self._tls = tls
         self._peer_header = public_url.PeerHeader(config, tls)
-        self.has_pinned_peer = bool(config.peer_certs or config.tls_ca)
         self.nat = config.nat
 
     @property
@@ -35,14 +33,20 @@ class Routing:
         return self._state.desired.peer_id
 
     def accepts_writes(self) -> bool:
-        """Return whether this node is the primary, or is new and may become one."""
-        state = self._state
-        role = state.desired.role
-        return role is Role.PRIMARY or (role is Role.UNJOINED and state.can_bootstrap)
+        """Return whether this node is the primary."""
+        return self._state.desired.role is Role.PRIMARY
 
     def availability(self) -> Availability:
         """Return whether this node's data can be served."""
         return status.availability(self._state, monotonic_ms())
+
+    def describe_availability(self) -> str:
+        """Return why this node's data cannot be served, or "" if it can."""
+        return status.describe_availability(self._state, self._config, monotonic_ms())
+
+    def explain_missing_replica(self) -> str:
+        """Return the remedy for a write that has failed because the replica is unreachable."""
+        return status.explain_missing_replica(self._state, self._config)
 
     def conflict(self) -> str:
         """Return the error for writes while the availability is `CONFLICT`."""

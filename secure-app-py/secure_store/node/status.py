@@ -7,7 +7,7 @@ import time
 
 from secure_store.api.service import Availability
 from secure_store.config import Config
-from secure_store.core.replication.admission import rejection_reason
+from secure_store.core.replication.admission import NO_REPLICA, rejection_reason
 from secure_store.core.replication.lease import holds_lease
 from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState, Phase
@@ -20,7 +20,12 @@ MISSING_REPLICA_FLAG = (
 AWAITING_PRIMARY = "waiting for the primary to connect and bring this replica up to date"
 AWAITING_IN_STEP = "catching up with the primary: this replica is not in step yet"
 # The texts that an ordinary restart causes in `/readyz`.
-RESTART_EFFECTS = (NOT_IN_STEP, Availability.CATCHING_UP.value, AWAITING_IN_STEP)
+RESTART_EFFECTS = (
+    NOT_IN_STEP,
+    Availability.CATCHING_UP.value,
+    Availability.WAITING.value,
+    AWAITING_IN_STEP,
+)
 
 
 def availability(state: PairState, now_ms: int) -> Availability:
@@ -34,14 +39,38 @@ def availability(state: PairState, now_ms: int) -> Availability:
         if state.durable.role is Role.REPLICA and state.visible_seq < state.last.seq:
             return Availability.CATCHING_UP  # The promotion will make the whole log visible.
         return Availability.SERVING if holds_lease(state, now_ms) else Availability.NO_LEASE
-    if role is Role.REPLICA:
-        if not state.is_catching_up():
-            return Availability.SERVING
-        return Availability.CATCHING_UP if state.session else Availability.WAITING
-    return Availability.EMPTY if state.can_bootstrap else Availability.WAITING
+    if role is Role.UNJOINED:
+        return Availability.EMPTY
+    if state.has_all_writes(now_ms):
+        return Availability.SERVING
+    is_catching_up = state.session is not None and not state.session.is_live
+    return Availability.CATCHING_UP if is_catching_up else Availability.WAITING
 
 
-def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
+def describe_availability(state: PairState, config: Config, now_ms: int) -> str:
+    """Return the reason for a 503 from a node whose data cannot be served."""
+    current = availability(state, now_ms)
+    if current is not Availability.EMPTY:
+        return current.value
+    if state.can_bootstrap:
+        return "waiting for the witness, which must confirm that the cluster is new"
+    if config.initial_role is not Role.UNJOINED:
+        return current.value
+    address = config.url.removeprefix("https://")
+    return f"{current.value}. If it is a new single node, restart it with --peers={address}"
+
+
+def explain_missing_replica(state: PairState, config: Config) -> str:
+    """Return the remedy for a primary that rejects writes because it lacks its replica."""
+    advice = "" if config.witness else ". To keep writing while a node is down, add a witness"
+    return (
+        "This primary accepts no write or revocation without its replica. Start the replica at "
+        f"{config.replica or state.desired.peer_url}. If that node's data is lost, an empty "
+        f"replacement restores writes{advice}"
+    )
+
+
+def not_ready_reason(state: PairState, config: Config, audit_failure: str | None) -> str | None:
     """Return the reason why the node cannot serve requests, or None if it is ready."""
     now_ms = time.monotonic_ns() // 1_000_000
     if audit_failure is not None:
@@ -58,23 +87,16 @@ def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
                 return "connecting to the replica"
         case Role.REPLICA if state.visible_seq == 0:
             return "no data has been received from the primary yet"
-        case Role.REPLICA if state.is_catching_up():
-            return Availability.CATCHING_UP.value if state.session else Availability.WAITING.value
-        case Role.UNJOINED if (
-            state.wants_replica and state.uses_witness and not state.failover.verdict
-        ):
-            return "waiting for the witness, which must confirm that the cluster is new"
-        case Role.UNJOINED if not state.can_bootstrap:
-            return Availability.WAITING.value
+        case _:
+            return describe_availability(state, config, now_ms) or None
     return None
 
 
 def rejoin_reason(state: PairState, config: Config, now_ms: int) -> str | None:
     """Return why a replica that serves reads should not receive a load balancer's clients yet.
 
-    The replica may lack writes that the primary has acknowledged alone, and the primary would not
-    hand over to it. That also holds if its stored mode is strict, because the primary may have
-    continued with a replacement for this replica, and may have changed the mode with it.
+    The primary would not hand over to this replica. Even in strict mode, it may have continued with
+    a replacement for this replica.
 
     A node that listens on a loopback address does not wait for its primary to connect, so a local
     script can start the replica first and wait for it. A refused connection to the primary would
@@ -101,8 +123,8 @@ def readiness_warnings(
         if rejects_links:
             return ["This replica stays disconnected from the primary until its own disk recovers."]
         return [
-            f"This replica cannot reach the primary {state.desired.peer_id}, so writes fail and "
-            "reads may be stale. Start the primary, or promote this node if the primary is lost: "
+            f"This replica cannot reach the primary {state.desired.peer_id}, so writes fail. "
+            "Start the primary, or promote this node if the primary is lost: "
             f"run {config.online_command('promote', '--force')}."
         ]
     if state.degraded and not rejection_reason(state, now_ms):
@@ -114,6 +136,8 @@ def readiness_warnings(
             "This primary needs its previous replica or its previous witness. If both of their "
             f"directories are lost, run {config.online_command('promote', '--force')}."
         ]
+    if state.degraded and rejection_reason(state, now_ms).startswith(NO_REPLICA):
+        return [f"{explain_missing_replica(state, config)}."]
     if lacks_replica_flag(state, config):
         return [MISSING_REPLICA_FLAG]
     return []

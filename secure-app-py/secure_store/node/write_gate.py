@@ -10,7 +10,7 @@ from math import ceil, inf
 from pathlib import Path
 
 from secure_store.core.keyspace import plan
-from secure_store.core.replication.messages import DISK_FULL
+from secure_store.core.replication.messages import DISK_FULL, Mode
 from secure_store.metrics import Metrics
 from secure_store.node.engine import Engine
 from secure_store.node.routing import Routing
@@ -124,9 +124,11 @@ class WriteGate:
         """Return a description of the space that a rejected snapshot still lacks, or None."""
         if self._routing.accepts_writes() or (missing_bytes := self._missing_copy_bytes()) <= 0:
             return None
+        is_strict = self._engine.state.desired.mode is Mode.STRICT  # The primary rejects writes.
         return (
             f"The disk is too full to copy the data of {self._routing.peer_id}: free another "
-            f"{ceil(missing_bytes / (1 << 20))} MiB here, or destroy values on that node."
+            f"{ceil(missing_bytes / (1 << 20))} MiB here"
+            f"{'' if is_strict else ', or destroy values on that node'}."
         )
 
     def _missing_copy_bytes(self) -> float:

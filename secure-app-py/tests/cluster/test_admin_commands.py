@@ -340,7 +340,7 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
         assert restored.returncode == 0, restored.stderr
         shutil.copy2(master_key_path, tmp_path / "data" / "nodeA" / "master.key")
         cluster.start(0)
-        await cluster.ready(0)
+        await cluster.nodes[0].wait_url(cluster.url(0, "/healthz"), tls=cluster.tls)
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
             audit_path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"

@@ -33,7 +33,10 @@ async def open_banner(visitor: Visitor, cluster: Cluster, node: int, **options: 
 async def test_replica_reports_lost_primary_until_promoted(
     visitor: Visitor, tmp_path: Path
 ) -> None:
-    async with make_pair(tmp_path) as cluster, cluster.client(1) as replica:
+    async with (
+        make_pair(tmp_path, "--replication=available") as cluster,
+        cluster.client(1) as replica,
+    ):
         banner = await open_banner(visitor, cluster, 1, phone=True)
         outcome = await banner.page.get_by_role("columnheader", name="Outcome").bounding_box()
         assert outcome["x"] + outcome["width"] <= PHONE_VIEWPORT[0]

@@ -45,7 +45,14 @@ sys.exit(server.main(sys.argv[1:]))
 
 async def test_full_disk_rejects_new_values_and_recovers(tmp_path: Path) -> None:
     def argv(view: NodeView) -> list[str]:
-        return [sys.executable, "-c", NODE_SCRIPT, "--id=a", f"--addr={view.bind()}"]
+        return [
+            sys.executable,
+            "-c",
+            NODE_SCRIPT,
+            "--id=a",
+            f"--addr={view.bind()}",
+            f"--peers={view.bind()}",
+        ]
 
     cluster = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
     body, idempotency_header = {"key": "a", "value": 1}, {"Idempotency-Key": "once"}
@@ -65,7 +72,14 @@ async def test_full_disk_rejects_new_values_and_recovers(tmp_path: Path) -> None
 async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
     def argv(view: NodeView) -> list[str]:
         role_flags = ["--id=b"] if view.index else ["--id=a", f"--replica=https://{view.real(1)}"]
-        return [sys.executable, "-c", NODE_SCRIPT, f"--addr={view.bind()}", *role_flags]
+        return [
+            sys.executable,
+            "-c",
+            NODE_SCRIPT,
+            f"--addr={view.bind()}",
+            "--replication=available",
+            *role_flags,
+        ]
 
     pair = Pair(argv, 2, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
     async with pair, pair.client(0) as primary, pair.client(1) as replica:
@@ -87,7 +101,7 @@ async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
             )
             await wait_for_text(primary, "/status", "Disk full")
             await wait_for_text(replica, "/readyz", "Disk full")
-            await wait_for_text(replica, "/get?key=old", "kept")
+            assert (await http_get(replica, "/get?key=old")).status == 503
             (tmp_path / "data/b" / marker).unlink()
             await wait_for_text(replica, f"/get?key={marker}", "caught up")
             await pair.wait_linked()
@@ -124,7 +138,13 @@ async def test_start_on_full_disk_names_cause_and_remedy(
     command: list[str] = []
 
     def argv(view: NodeView) -> list[str]:
-        command[:] = sys.executable, str(MAIN), "--id=a", f"--addr={view.bind()}"
+        command[:] = (
+            sys.executable,
+            str(MAIN),
+            "--id=a",
+            f"--addr={view.bind()}",
+            f"--peers={view.bind()}",
+        )
         return command
 
     cluster = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
@@ -153,7 +173,7 @@ async def test_full_disk_of_one_audit_copy_causes_a_warning(
     copies = small_disk / "audit.log", tmp_path / "other" / "audit.log"
 
     def argv(view: NodeView) -> list[str]:
-        flags = "--id=a", f"--addr={view.bind()}", "--data_dir=node"
+        flags = "--id=a", f"--addr={view.bind()}", f"--peers={view.bind()}", "--data_dir=node"
         return [sys.executable, str(MAIN), *flags, *(f"--audit_file={path}" for path in copies)]
 
     async with Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN) as one:

@@ -66,7 +66,13 @@ async def test_rolled_back_database_is_rejected_at_start(tmp_path: Path) -> None
     """Use a single node, so that only the audit log can reveal the rollback."""
 
     def argv(view: NodeView) -> list[str]:
-        return [sys.executable, str(MAIN), "--id=nodeA", f"--addr={view.bind()}"]
+        return [
+            sys.executable,
+            str(MAIN),
+            "--id=nodeA",
+            f"--addr={view.bind()}",
+            f"--peers={view.bind()}",
+        ]
 
     directory = tmp_path / "data" / "nodeA"
     single_node = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from store_support.cluster import ADMIN, files_under, http_get, make_pair, set_value
+from store_support.cluster import files_under, http_get, make_pair, set_value
 from testkit.cluster import HttpClient, Reply, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -134,18 +134,3 @@ async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
     log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_bytes().splitlines()
     entries = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
     assert [e["record"] for e in entries if e["outcome"] == "allowed"] == [seq_before + 1]
-
-
-async def test_bootstrapping_write_is_idempotent(tmp_path: Path) -> None:
-    """The first write creates the token key, which its own idempotency hash depends on."""
-    single_node = make_pair(tmp_path)
-    single_node.prepare()
-    try:
-        single_node.start(1)  # Node 1 has no --replica flag.
-        await single_node.nodes[1].wait_url(single_node.url(1, "/healthz"), tls=single_node.tls)
-        async with single_node.client(1, {**ADMIN, "Idempotency-Key": "first"}) as admin:
-            assert (await set_value(admin, "k", 1)).status == 200
-            retry = await set_value(admin, "k", 1)
-            assert (retry.headers["etag"], retry.headers["idempotent-replay"]) == ('"1"', "true")
-    finally:
-        single_node.close()

@@ -39,7 +39,7 @@ output "data" {
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
     (tmp_path / "pair").mkdir()
-    with running_store(tmp_path / "pair") as running:
+    with running_store(tmp_path / "pair", "--replication=available") as running:
         yield running
 
 

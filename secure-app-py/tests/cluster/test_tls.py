@@ -141,8 +141,8 @@ async def test_unpinned_node_is_rejected_as_peer(tmp_path: Path) -> None:
     try:
         for index in (0, 1):
             cluster.start(index)
-        await cluster.nodes[0].wait_log("cannot trust")
-        assert await cluster.link_state() == "down"
+        await cluster.nodes[0].wait_log("its certificate is refused here")
+        assert "link" not in await cluster.status(0)
     finally:
         cluster.close()
 

@@ -287,7 +287,8 @@ async def test_policy_listing_and_dry_run(cluster, admin) -> None:
 
 
 async def test_revocation_without_replica_is_marked_degraded(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
+    pair = make_pair(tmp_path, "--replication=available")
+    async with pair as cluster, cluster.client(0) as admin:
         token = await create_token(admin, roles=["user"])
         cluster.pause(1)
         revoked = await admin.request(

@@ -38,6 +38,7 @@ async def test_failed_task_is_logged_and_restarted_with_backoff(
 
     monkeypatch.setattr(owner, name, fail_twice)
     pair.expected_errors.append("RuntimeError: injected")
+    pair.make_single(pair.a)
     pair.a.start()
     await asyncio.sleep(3.1)
     assert [time_s - start_times_s[0] for time_s in start_times_s] == pytest.approx([0, 1, 3])

@@ -82,26 +82,18 @@ async def test_reads_continue_from_replica_within_three_seconds(pair: SimulatedP
         await pair.until(is_current, 3)
 
 
-@pytest.mark.parametrize("has_caught_up", [False, True])
-@simulated()
-async def test_reads_avoid_replica_that_lacks_what_client_has_seen(
-    pair: SimulatedPair, has_caught_up: bool
+@pytest.mark.parametrize("read_from", ["prefer_primary", "any"])
+@simulated(replication="available")
+async def test_client_never_reads_from_a_replica_that_may_be_stale(
+    pair: SimulatedPair, read_from: str
 ) -> None:
-    async with pair.client(timeout=6) as store:
-        await store.set("k", "old")
-        pair.partition(pair.b)
-        assert (await store.set("k", "new")).degraded
-        await asyncio.sleep(1)
-        if has_caught_up:
-            pair.loop.net.heal()
-            await pair.until_ready()
+    await pair.set(pair.a, "k", "old")
+    pair.partition(pair.b)
+    assert (await pair.set(pair.a, "k", "new")).is_degraded
+    disconnect(pair, pair.a)
+    async with pair.client(timeout=6, read_from=read_from) as store:
+        with pytest.raises(Unavailable):
             await store.get("k")
-        disconnect(pair, pair.a)
-        if has_caught_up:
-            assert await store.get("k") == Entry("new", 2, stale=True)
-        else:
-            with pytest.raises(Unavailable, match="Primary is not reached"):
-                await store.get("k")
 
 
 @simulated()

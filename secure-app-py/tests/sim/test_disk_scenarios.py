@@ -143,7 +143,7 @@ def test_responsive_primary_hands_over(tmp_path: Path, has_witness: bool, fault:
         assert max(durations) <= MAX_WAIT_S
         assert sum(duration > 0.5 for duration in durations) <= 2
 
-    simulate(tmp_path, Random(1), script, has_witness=has_witness)
+    simulate(tmp_path, Random(1), script, has_witness=has_witness, replication="available")
 
 
 @pytest.mark.parametrize("sync_s", [0.05, 2.0, *sample_matrix([0.8, 1.2, 5.0], 0)])
@@ -215,7 +215,7 @@ async def test_destroying_values_frees_full_disks(pair: SimulatedPair, can_shrin
 
 @pytest.mark.usefixtures("small_limits")
 @pytest.mark.parametrize("remedy", ["free space", "destroy values"])
-@simulated()
+@simulated(replication="available")
 async def test_copy_waits_for_the_space_that_it_reports(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, remedy: str
 ) -> None:
@@ -246,7 +246,7 @@ async def test_copy_waits_for_the_space_that_it_reports(
     assert (await pair.status(b))["disk_problem"] is None
 
 
-@simulated()
+@simulated(replication="available")
 async def test_crash_during_first_installation_leaves_no_rows(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -348,7 +348,7 @@ async def test_interrupted_repair_starts_again(pair: SimulatedPair, step: str) -
     assert pair.run_command(a, "audit", "verify").returncode == 0
 
 
-@simulated()
+@simulated(replication="available")
 async def test_only_copy_stays_in_place_and_can_be_salvaged(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     pair.expects_refusals = True
@@ -512,7 +512,7 @@ async def test_replica_with_damaged_value_waits_for_primary(pair: SimulatedPair)
     await asyncio.sleep(3)
     await until_problem(pair, b, "as soon as a is connected")
     assert (await pair.get(b, "/get?key=k4", FROM_PRIMARY)).status == 421
-    assert await pair.read(b, "k4") == 4
+    assert (await pair.get(b, "/get?key=k4")).status == 503
     a.start()
     await pair.until(lambda: b.has_logged("repaired: "), 1)
     assert await pair.read(b, "k3") == 3
@@ -522,7 +522,7 @@ async def test_replica_with_damaged_value_waits_for_primary(pair: SimulatedPair)
 async def test_single_node_fails_only_the_damaged_key(pair: SimulatedPair) -> None:
     a = pair.a
     pair.expected_errors += ["store.db is damaged", "keyring.json was damaged"]
-    del a.flags["replica"]
+    pair.make_single(a)
     with mock.patch.object(disk_monitor, "SCAN_INTERVAL_S", 2):
         a.start()
         await pair.until_listening(a)
@@ -548,7 +548,7 @@ async def test_single_node_with_unreadable_database_is_not_ready(
 ) -> None:
     a = pair.a
     pair.expected_errors.append("store.db is damaged")
-    del a.flags["replica"]
+    pair.make_single(a)
     a.start()
     await pair.until_listening(a)
     await write_secrets(pair)

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from secure_store import SecureClient, Trust, Unavailable
+from secure_store import SecureClient, Trust
 from secure_store.api.pipeline import access
 from secure_store.client.session import PRIMARY_WAIT_S
 from store_support.simulated_host import Host
@@ -151,24 +151,16 @@ async def test_audit_failure_keeps_outcome_unknown(pair: SimulatedPair) -> None:
     assert (reply.json["error"], reply.json["definite"]) == ("Audit log unavailable", False)
 
 
-@simulated()
+@simulated(replication="available")
 async def test_disconnected_replica_does_not_call_a_new_token_invalid(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     pair.partition(a, b)
     await asyncio.sleep(SILENCE_S)
     await pair.until_written(a, "k", 1)
     token = (await pair.request(a, "POST", "/tokens", {"roles": ["user"]})).json["token"]
-    for path, headers, status in (
-        ("/get?key=k", None, 421),
-        ("/v1/secret/data/k", None, 307),
-        ("/get?key=k", FORWARD, 503),
-        ("/watch", None, 421),
-        ("/watch", FORWARD, 503),
-        ("/status", None, 401),
-    ):
-        assert (await pair.request(b, "GET", path, None, headers, token=token)).status == status
-    assert (await pair.request(b, "GET", "/list", token="never-issued")).status == 401
-    assert sum("cannot validate the token" in str(entry) for entry in pair.audit_entries(b)) == 5
+    for path in ("/get?key=k", "/v1/secret/data/k", "/watch", "/status"):
+        for headers in (None, FORWARD):
+            assert (await pair.request(b, "GET", path, None, headers, token=token)).status == 503
     trust = Trust(cert=[node.files / "pinned.crt" for node in pair.nodes])
     async with SecureClient(pair.urls[::-1], token, tls=trust) as store:
         assert (await store.get("k")).value == 1
@@ -178,67 +170,13 @@ async def test_disconnected_replica_does_not_call_a_new_token_invalid(pair: Simu
         assert (await pair.request(node, "GET", "/list", token=token + "x")).status == 401
 
 
-UNKNOWN_TOKEN = "sst_" + "a" * 43
-
-
 def client_with_token(pair: SimulatedPair, token: str, **options: Any) -> SecureClient:
     trust = Trust(cert=[node.files / "pinned.crt" for node in pair.nodes])
     return SecureClient(pair.urls[::-1], token, tls=trust, **options)
 
 
-def find_unverified(pair: SimulatedPair) -> list[dict[str, Any]]:
-    entries = pair.audit_entries(pair.b)
-    return [entry for entry in entries if entry.get("detail") == access.UNVERIFIED_TOKEN]
-
-
-@simulated()
-async def test_unverified_token_is_audited_and_counted_as_a_denial(pair: SimulatedPair) -> None:
-    await pair.stop(pair.a)
-    for count in range(1, 31):  # This exceeds the limit on invalid tokens.
-        path, headers = (
-            ("/list", "/watch", "/v1/secret/data/k")[count % 3],
-            [{}, FORWARD][count % 2],
-        )
-        await pair.request(pair.b, "GET", path, None, headers, token=UNKNOWN_TOKEN)
-        assert [entry["outcome"] for entry in find_unverified(pair)] == ["denied"] * count
-    assert (await pair.request(pair.b, "GET", "/status", token=UNKNOWN_TOKEN)).status == 429
-    async with await pair.open(pair.b, "GET", "/metrics", None, {"Accept": "text/plain"}) as reply:
-        lines = (await reply.text()).splitlines()
-    assert "secure_store_unauthenticated_total 30.0" in lines
-    assert "secure_store_throttled_total 1.0" in lines
-
-
-@pytest.mark.parametrize("call", ["prefer_primary", "primary", "any", "write"])
-@pytest.mark.parametrize("is_silent", [False, True])
-@simulated()
-async def test_call_with_unverified_token_ends_early(
-    pair: SimulatedPair, call: str, is_silent: bool
-) -> None:
-    if is_silent:
-        pair.a.pause()
-        await asyncio.sleep(SILENCE_S)
-    else:
-        await pair.stop(pair.a)
-    options = {} if call == "write" else {"read_from": call}
-    async with client_with_token(pair, UNKNOWN_TOKEN, **options) as store:
-        started_s = pair.loop.time()
-        with pytest.raises(Unavailable, match=access.UNVERIFIED_TOKEN):
-            await (store.set("k", 1) if call == "write" else store.get("k"))
-    assert PRIMARY_WAIT_S <= pair.loop.time() - started_s < 2 * PRIMARY_WAIT_S
-    assert len(find_unverified(pair)) <= 36
-
-
-@simulated()
-async def test_watch_with_unverified_token_retries_slowly(pair: SimulatedPair) -> None:
-    await pair.stop(pair.a)
-    async with client_with_token(pair, UNKNOWN_TOKEN) as store:
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(anext(store.watch()), 20)
-    assert len(find_unverified(pair)) <= 22
-
-
 @pytest.mark.parametrize("outage", ["restart", "pause"])
-@simulated()
+@simulated(replication="available")
 async def test_new_token_outlasts_a_short_outage(pair: SimulatedPair, outage: str) -> None:
     a, b = pair.nodes
     pair.partition(a, b)
@@ -255,4 +193,3 @@ async def test_new_token_outlasts_a_short_outage(pair: SimulatedPair, outage: st
             pair.loop.call_later(PRIMARY_WAIT_S - 0.2, a.resume)
         entry, written = await asyncio.gather(store.get("k"), store.set("n", 1))
     assert (entry.value, written.version) == (1, 1)
-    assert find_unverified(pair)

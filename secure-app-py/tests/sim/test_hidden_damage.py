@@ -210,7 +210,7 @@ LOSS_ERRORS = ["was deleted or replaced", "keyring.json was damaged", "audit"]
 @pytest.mark.parametrize(
     ("loss", "is_stopping"), [*product(LOSSES, [False]), ("deleted directory", True)]
 )
-@simulated()
+@simulated(replication="available")
 async def test_lone_primary_saves_its_open_database(
     pair: SimulatedPair, loss: str, is_stopping: bool
 ) -> None:
@@ -235,7 +235,7 @@ async def test_lone_primary_saves_its_open_database(
     await check_keys(pair, "new")
 
 
-@simulated()
+@simulated(replication="available")
 async def test_node_stops_if_its_directory_is_moved_away(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     pair.expected_errors += ["was moved or unmounted", "audit"]

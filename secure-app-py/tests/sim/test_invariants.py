@@ -65,7 +65,7 @@ async def expect_halt(pair: SimulatedPair, host: Host, rule: str) -> None:
         ),
     ],
 )
-@simulated()
+@simulated(replication="available")
 async def test_node_halts_before_it_acts_on_a_broken_step(
     pair: SimulatedPair, name: str, corrupt: Callable[[PairState, Effects], None], rule: str
 ) -> None:

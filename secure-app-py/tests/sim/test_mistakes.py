@@ -136,11 +136,11 @@ async def test_witness_lists_no_directory_that_it_has_not_seen(pair: SimulatedPa
     assert (await pair.get(b, "/get?key=k", FROM_PRIMARY)).status == 421
 
 
-@pytest.mark.parametrize("has_bootstrapped", [False, True])
+@pytest.mark.parametrize("is_cut_off", [False, True])
 @pytest.mark.parametrize("is_promoted", [False, True])
 @simulated()
 async def test_first_node_without_its_volume_reports_nothing_as_absent(
-    pair: SimulatedPair, is_promoted: bool, has_bootstrapped: bool
+    pair: SimulatedPair, is_promoted: bool, is_cut_off: bool
 ) -> None:
     a, b = pair.nodes
     pair.expected_errors.append("audit checkpoint")
@@ -149,13 +149,15 @@ async def test_first_node_without_its_volume_reports_nothing_as_absent(
         await pair.promote(b)
         await pair.until_ready()
     volume = mount(a, None)
-    if has_bootstrapped:
+    if is_cut_off:
         pair.partition(a)
     a.start()
     await asyncio.sleep(2)
+    if is_cut_off:
+        await check_unavailable(pair, a)
     pair.loop.net.heal()
     await asyncio.sleep(1)
-    if is_promoted and not has_bootstrapped:
+    if is_promoted:
         assert await pair.read(a, "k") == 1
     else:
         await check_unavailable(pair, a)
@@ -239,7 +241,7 @@ async def test_snapshot_behind_its_audit_log_is_repaired(
 
 
 @pytest.mark.parametrize("is_promoted", [False, True])
-@simulated(is_started=False)
+@simulated(is_started=False, replication="available")
 async def test_snapshot_waits_if_its_peer_lacks_an_audited_write(
     pair: SimulatedPair, is_promoted: bool
 ) -> None:
@@ -396,7 +398,7 @@ async def test_damage_that_a_background_task_finds_is_repaired(pair: SimulatedPa
 # Tools
 
 
-@simulated()
+@simulated(replication="available")
 async def test_metrics_report_a_peer_that_cannot_open_its_data(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     assert (await pair.get(b, "/metrics")).json["peer_directory_unusable"] == 0
@@ -418,7 +420,7 @@ async def test_doctor_changes_nothing_until_the_loss_is_accepted(
     pair: SimulatedPair, has_wal: bool
 ) -> None:
     a, pair.expects_refusals = pair.a, True
-    del a.flags["replica"]
+    pair.make_single(a)
     a.start()
     await pair.until_written(a, "k", 1)
     token = (await pair.request(a, "POST", "/tokens", {"roles": ["user"]})).json["token"]

@@ -24,7 +24,7 @@ READ_PATHS = ("/get?key=db", "/list", "/history?key=db", "/v1/secret/data/db", "
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-@simulated()
+@simulated(replication="available")
 async def test_primary_continues_alone_after_one_second(pair: SimulatedPair, fault: str) -> None:
     a, b = pair.nodes
     getattr(b, fault)()
@@ -44,7 +44,7 @@ async def test_primary_continues_alone_after_one_second(pair: SimulatedPair, fau
     assert "pair.went_alone" in [entry["action"] for entry in pair.audit_entries(a)]
 
 
-@simulated()
+@simulated(replication="available")
 async def test_replica_catches_up_with_more_than_the_send_window(pair: SimulatedPair) -> None:
     pair.b.kill()
     for number in range(20):
@@ -109,7 +109,7 @@ async def test_promotion_hands_over_and_old_primary_follows(pair: SimulatedPair)
     assert (promotion.status, promotion.json["forced"]) == (200, False)
 
 
-@simulated()
+@simulated(replication="available")
 async def test_unsafe_promotion_needs_force_and_quarantines(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     await pair.set(a, "k", "both")
@@ -133,7 +133,7 @@ async def test_unsafe_promotion_needs_force_and_quarantines(pair: SimulatedPair)
     assert (lost_write["change"], lost_write["key"], lost_write["value"]) == ("set", "lone", 1)
 
 
-@simulated()
+@simulated(replication="available")
 async def test_old_primary_restarts_after_its_log_was_shortened(pair: SimulatedPair) -> None:
     """An audit entry for a quarantined record must not count as a sign of a rollback."""
     a, b = pair.nodes
@@ -210,8 +210,8 @@ async def restart_empty_without_flags(pair: SimulatedPair) -> None:
     await pair.until_listening(pair.b)
 
 
-@simulated()
-async def test_client_skips_empty_node_that_could_start_own_cluster(pair: SimulatedPair) -> None:
+@simulated(replication="available")
+async def test_client_skips_empty_node(pair: SimulatedPair) -> None:
     await pair.set(pair.a, "db", "x")
     await restart_empty_without_flags(pair)
     async with pair.client(pair.urls[::-1]) as store:
@@ -221,18 +221,39 @@ async def test_client_skips_empty_node_that_could_start_own_cluster(pair: Simula
     assert await pair.read(pair.a, "new") == "y"
 
 
+@pytest.mark.parametrize("name", ["a", "b"])
 @simulated()
-async def test_empty_node_with_pinned_peer_reports_no_missing_state(pair: SimulatedPair) -> None:
-    b = pair.b
-    await restart_empty_without_flags(pair)
-    reply = await pair.get(b, "/terraform/prod")
-    assert reply.status == 503
-    assert 2 * int(reply.headers["Retry-After"]) > 3, "two retries must outlast a failover"
-    assert (await pair.request(b, "LOCK", "/terraform/prod", {"ID": "a"})).status == 503
+async def test_emptied_node_reports_nothing_as_absent(pair: SimulatedPair, name: str) -> None:
+    """The nodes have the README's flags, so `b` does not know its primary."""
+    await pair.set(pair.a, "db", "x")
+    await pair.stop(*pair.nodes)
+    del pair.b.flags["primary"]
+    node = getattr(pair, name)
+    node.erase()
+    node.start()
+    await asyncio.sleep(70)
+    for path in ("/readyz", *READ_PATHS, "/terraform/prod"):
+        reply = await pair.get(node, path)
+        assert reply.status == 503, path
+    if node is pair.b:
+        assert 2 * int(reply.headers["Retry-After"]) > 3, "two retries must outlast a failover"
+    assert (await pair.request(node, "LOCK", "/terraform/prod", {"ID": "a"})).status == 503
+    assert (await pair.set(node, "first", "x")).status in (421, 503)
 
-    # A node that is meant to run alone still starts its cluster at the first write.
-    assert (await pair.set(b, "first", "x")).status == 200
-    assert (await pair.get(b, "/terraform/prod")).status == 404
+
+@simulated(is_started=False)
+async def test_new_single_node_lists_itself(pair: SimulatedPair) -> None:
+    b = pair.b
+    del b.flags["primary"]
+    b.start()
+    await pair.until_listening(b)
+    reason = (await pair.get(b, "/get?key=k")).json["reason"]
+    assert reason == (await pair.get(b, "/readyz")).json["reason"]
+    assert "--peers" in (await pair.set(b, "k", 1)).json["detail"]
+    await pair.stop(b)
+    b.flags["peers"] = reason.partition("--peers=")[2]
+    b.start()
+    await pair.until_written(b, "k", 1, 1)
 
 
 # The audit log

@@ -28,7 +28,7 @@ async def drain_slowly(*_: object) -> bool:
 @simulated(is_started=False)
 async def test_node_beside_a_single_primary_names_the_missing_flag(pair: SimulatedPair) -> None:
     a, b = pair.nodes
-    b.flags["primary"] = ""
+    pair.make_single(b)
     b.start()
     await pair.until_written(b, "k", "v")
     a.start()
@@ -38,6 +38,7 @@ async def test_node_beside_a_single_primary_names_the_missing_flag(pair: Simulat
     reason = (await pair.get(a, "/readyz")).json["reason"]
     assert (await pair.set(a, "k", "lost")).json["detail"] == reason
     await pair.stop(b)
+    del b.flags["peers"]
     (b.flags["replica"],) = re.findall(r"--replica=(\S+)", reason)
     assert await pair.start() is b
     assert await pair.read(a, "k") == "v"

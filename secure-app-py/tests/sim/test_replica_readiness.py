@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from secure_store.api.service import Availability
 from secure_store.config import Address
 from secure_store.core.replication import handshake, log_shipping
 from secure_store.core.replication.messages import Role
@@ -62,7 +63,7 @@ async def test_restarted_node_is_ready_once_it_has_caught_up(
     for _ in range(60):
         assert await find_reason(pair, node)
         await asyncio.sleep(0.5)
-    assert "s more" in str(await find_reason(pair, node))
+    assert (await pair.get(node, "/get?key=k")).status == 503
     pair.loop.net.heal()
     await until_node_ready(pair, node)
     assert await pair.read(node, "k") == "new"
@@ -70,10 +71,11 @@ async def test_restarted_node_is_ready_once_it_has_caught_up(
 
 
 @simulated()
-async def test_wait_for_lost_primary_is_limited_and_affects_only_readiness(
+async def test_wait_of_strict_replica_is_limited_and_affects_only_readiness(
     pair: SimulatedPair,
 ) -> None:
-    await stop_and_overwrite(pair, pair.b)
+    await pair.set(pair.a, "k", "old")
+    await pair.stop(pair.b)
     pair.a.kill()
     pair.b.start()
     await pair.until_listening(pair.b)
@@ -89,18 +91,17 @@ async def test_wait_for_lost_primary_is_limited_and_affects_only_readiness(
     assert pair.b.has_logged("WARNING This replica cannot reach the primary")
 
 
-@simulated()
-async def test_connected_replica_waits_without_limit(pair: SimulatedPair) -> None:
+@simulated(replication="available")
+async def test_replica_that_has_missed_writes_waits_without_limit(pair: SimulatedPair) -> None:
     await stop_and_overwrite(pair, pair.b)
     with never_in_step():
         pair.b.start()
         await asyncio.sleep(70)
-        assert await pair.read(pair.b, "k") == "new"
-        assert await find_reason(pair, pair.b) == status.AWAITING_IN_STEP
+        assert await find_reason(pair, pair.b) == Availability.CATCHING_UP.value
+        assert (await pair.get(pair.b, "/get?key=k")).status == 503
         pair.a.kill()
-        await asyncio.sleep(50)
-        assert "s more" in str(await find_reason(pair, pair.b)), "the minute starts with the loss"
-    await until_node_ready(pair, pair.b)
+        await asyncio.sleep(70)
+        assert await find_reason(pair, pair.b) == Availability.WAITING.value
 
 
 @simulated()
@@ -114,19 +115,14 @@ async def test_stored_in_step_flag_does_not_end_the_wait(pair: SimulatedPair) ->
 
 
 @simulated()
-async def test_running_replica_waits_only_after_missed_writes(pair: SimulatedPair) -> None:
+async def test_running_strict_replica_stays_ready(pair: SimulatedPair) -> None:
     with never_in_step():
         pair.loop.net.reset()
         await asyncio.sleep(1)
         assert await find_reason(pair, pair.b) is None
         pair.partition(pair.b, pair.a)
-        await pair.until_written(pair.a, "k", "new")
         await asyncio.sleep(3)
         assert await find_reason(pair, pair.b) is None, "the primary may be lost"
-        pair.loop.net.heal()
-        await asyncio.sleep(5)
-        assert await find_reason(pair, pair.b) == status.AWAITING_IN_STEP
-    await until_node_ready(pair, pair.b)
 
 
 @simulated(has_witness=True)
@@ -139,7 +135,7 @@ async def test_replaced_primary_waits_without_a_restart(pair: SimulatedPair) -> 
     pair.loop.net.heal()
     pair.partition(pair.b, pair.a)
     await pair.until(lambda: pair.b.node.engine.state.desired.role is Role.REPLICA)
-    assert "s more" in str(await find_reason(pair, pair.b))
+    assert await find_reason(pair, pair.b) == Availability.WAITING.value
 
 
 @pytest.mark.full

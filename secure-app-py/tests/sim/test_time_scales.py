@@ -19,7 +19,7 @@ def test_cluster_starts_and_fails_over(tmp_path: Path, size: int, scale: TimeSca
     async def script(pair: SimulatedPair) -> None:
         await StoreLiveness(pair).run_all(scale)
 
-    simulate(tmp_path, Random(0), script, has_witness=size == 3)
+    simulate(tmp_path, Random(0), script, has_witness=size == 3, replication="available")
 
 
 @simulated(has_witness=True)

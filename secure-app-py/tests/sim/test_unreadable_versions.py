@@ -134,7 +134,7 @@ async def test_value_that_is_destroyed_during_its_assembly_is_neither_sent_nor_c
     assert (await pair.get(pair.a, "/get?key=terraform/v")).status == 404
 
 
-@simulated()
+@simulated(replication="available")
 async def test_quarantine_omits_values_that_either_history_has_destroyed(
     pair: SimulatedPair,
 ) -> None:
@@ -154,7 +154,7 @@ async def test_quarantine_omits_values_that_either_history_has_destroyed(
 
 
 @pytest.mark.parametrize("knows_epoch_start", [True, False])
-@simulated()
+@simulated(replication="available")
 async def test_quarantine_separates_lost_writes_from_the_shared_history(
     pair: SimulatedPair, monkeypatch: pytest.MonkeyPatch, knows_epoch_start: bool
 ) -> None:

@@ -119,7 +119,7 @@ async def test_primary_without_replica_and_witness_stops_until_forced(pair: Simu
     assert readiness.status == 503
     assert "one disk" not in str(readiness.json)
     assert (await pair.get(a, "/metrics")).json["is_primary"] == 0
-    assert (await pair.get(a, "/get?key=k", {"X-Read-From": "any"})).status == 200
+    assert (await pair.get(a, "/get?key=k", {"X-Read-From": "any"})).status == 503
 
     assert (await pair.promote(a, force=True)).status == 200
     await pair.until_written(a, "k", 3, 1.1)
@@ -135,8 +135,8 @@ async def test_witness_can_be_removed(pair: SimulatedPair) -> None:
         del node.flags["witness"], node.flags["witness_cert"]
         node.start()
     await pair.until(lambda: pair.a.has_logged("the pair's witness is now none"), 1)
-    pair.b.kill()
-    await pair.until_written(pair.a, "k", 1, 1.1)
+    await pair.until_written(pair.a, "k", 1, 0.1)
+    assert [(await pair.status(node))["mode"] for node in pair.nodes] == ["strict", "strict"]
 
 
 @simulated(has_witness=True)

@@ -35,7 +35,7 @@ async def cached_bodies(node: Host) -> list[bytes]:
         return [database.cached_response(bytes.fromhex(name)).body for (name,) in names]
 
 
-@simulated()
+@simulated(replication="available")
 async def test_client_leaves_one_response_per_concurrent_call(pair: SimulatedPair) -> None:
     async with pair.client() as store:
         for is_degraded in (False, True):
@@ -51,7 +51,7 @@ async def test_client_leaves_one_response_per_concurrent_call(pair: SimulatedPai
         assert await cached_bodies(node) == [CACHED_BODY] * 3
 
 
-@simulated()
+@simulated(replication="available")
 async def test_late_duplicate_is_rejected_after_failover_and_restart(pair: SimulatedPair) -> None:
     async def check_duplicates() -> None:
         primary = await pair.until_ready()

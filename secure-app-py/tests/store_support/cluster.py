@@ -123,9 +123,9 @@ def make_pair(
 
 
 @contextmanager
-def running_pair(root: Path) -> Iterator[Cluster]:
+def running_pair(root: Path, *flags: str) -> Iterator[Cluster]:
     """Run a pair for a module-scoped fixture."""
-    cluster = make_pair(root)
+    cluster = make_pair(root, *flags)
     cluster.prepare()
     try:
         asyncio.run(cluster.start_all())

@@ -256,4 +256,6 @@ def run_case(case: Case, root: Path) -> str:
         return await MatrixRun(pair, case).run()
 
     with mock.patch.object(disk_monitor, "SCAN_INTERVAL_S", SCAN_INTERVAL_S):
-        return simulate(root, Random(str(case)), script, has_witness=case.has_witness)
+        return simulate(
+            root, Random(str(case)), script, has_witness=case.has_witness, replication="available"
+        )

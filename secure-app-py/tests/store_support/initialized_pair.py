@@ -47,7 +47,8 @@ class InitializedPair:
             for name in ("a", "b"):
                 async with self.client(name) as client:
                     reply = await client.get("/status")
-                if isinstance(reply, Reply) and reply.json["witness"]["failover_ready"]:
+                is_open = isinstance(reply, Reply) and reply.status == 200
+                if is_open and reply.json["witness"]["failover_ready"]:
                     names_by_role[reply.json["role"]] = name
             return names_by_role.keys() == {"primary", "replica"}
 

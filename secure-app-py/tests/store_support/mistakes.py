@@ -51,7 +51,7 @@ class StoreAdapter(Adapter):
         pair.expects_refusals = True
         pair.expected_errors += ["store.db", "audit", "keyring.json", "was deleted or replaced"]
         if scenario.layout == "single":
-            del pair.a.flags["replica"]
+            pair.make_single(pair.a)
         for host in self.hosts if scenario.is_prepared else ():
             host.flags["require_prepared_dir"] = "true"
 

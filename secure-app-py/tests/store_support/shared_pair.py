@@ -103,7 +103,7 @@ class Store:
 
 
 @contextmanager
-def running_store(root: Path) -> Iterator[Store]:
+def running_store(root: Path, *flags: str) -> Iterator[Store]:
     """Run a pair for a module-scoped fixture."""
-    with running_pair(root) as cluster:
+    with running_pair(root, *flags) as cluster:
         yield Store(cluster)

@@ -116,6 +116,10 @@ class SimulatedPair:
         replica.flags.pop("replica", None)
         primary.flags["replica"], replica.flags["primary"] = self.url(replica), self.url(primary)
 
+    def make_single(self, node: Host) -> None:
+        """Give a node the flags of a store without a replica, from its next start on."""
+        node.flags |= {"replica": "", "primary": "", "peers": f"{node.address}:{PORT}"}
+
     def write_file(self, host: Host, name: str, text: str) -> None:
         """Replace one of a host's configuration files atomically."""
         (host.files / "new").write_text(text, "utf-8")
@@ -379,13 +383,19 @@ def simulate[T](
     script: Callable[[SimulatedPair], Coroutine[Any, Any, T]],
     *,
     has_witness: bool = False,
+    replication: str = "",
 ) -> T:
-    """Run `script` in virtual time, with a pair whose machines are not started yet."""
+    """Run `script` in virtual time, with a pair whose machines are not started yet.
+
+    `replication` is the value of both nodes' flag. By default, they do not have it.
+    """
     pairs: list[SimulatedPair] = []
 
     async def main(loop: StreamLoop) -> T:
         pair = SimulatedPair(loop, root, stack, has_witness)
         pairs.append(pair)
+        for node in pair.nodes:
+            node.flags["replication"] = replication
         stack.enter_context(simulated_hosts(loop, rng, pair.expected_errors))
         try:
             return await script(pair)
@@ -403,7 +413,7 @@ def simulate[T](
 
 
 def simulated(
-    *, has_witness: bool = False, is_started: bool = True
+    *, has_witness: bool = False, is_started: bool = True, replication: str = ""
 ) -> Callable[[Callable[..., Coroutine[Any, Any, None]]], Callable[..., None]]:
     """Turn a coroutine function into a test. Its first argument receives a `SimulatedPair`."""
 
@@ -415,7 +425,7 @@ def simulated(
                     await pair.start()
                 await test(pair, **fixtures)
 
-            simulate(tmp_path, Random(1), script, has_witness=has_witness)
+            simulate(tmp_path, Random(1), script, has_witness=has_witness, replication=replication)
 
         # pytest reads the names of the fixtures from the signature.
         first, *others = inspect.signature(test).parameters.values()

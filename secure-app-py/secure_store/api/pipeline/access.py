@@ -26,8 +26,6 @@ INVALID_LOGIN = "Invalid role ID or secret ID"
 INVALID_JWT = "Invalid JWT"
 INVALID_SERVICE_ACCOUNT = "Invalid service account token"
 TOO_MANY_INVALID_TOKENS = "Too many invalid tokens"
-# The audit detail of an invalid token that a disconnected replica does not reject with 401.
-UNVERIFIED_TOKEN = "this replica cannot validate the token"  # noqa: S105 - a message
 VALUE_REMOVED = "The value was removed while it was being read"
 MAX_TOKEN_CHARACTERS = 512
 _TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
@@ -198,10 +196,9 @@ def audit_request(
         return None
     context.is_audited = True
     service = context.service
-    is_unauthenticated = status == 401 or context.detail == UNVERIFIED_TOKEN
-    service.metrics.unauthenticated += is_unauthenticated
+    service.metrics.unauthenticated += status == 401
     service.metrics.forbidden += status == 403
-    if is_unauthenticated:
+    if status == 401:
         service.authorizer.log_unauthenticated(context.action)
     if status == 503 and service.audit.unavailable_reason() is not None:
         service.metrics.audit_refusals += 1
@@ -214,7 +211,7 @@ def audit_request(
             context.action, context.remote, context.request_id, who, key, name, roles
         )
         return None
-    outcome = "denied" if is_unauthenticated else audit_outcome(status)
+    outcome = audit_outcome(status)
     return service.audit.append(
         context.action,
         addr=context.remote,

@@ -10,6 +10,8 @@ from secure_store.api.service import PromotionRejectedError, Service
 from secure_store.core.access.policy import PolicyError
 from secure_store.core.keyspace import kv, plan
 from secure_store.core.keyspace.token_capacity import LimitExceededError
+from secure_store.core.replication.admission import NO_REPLICA
+from secure_store.core.replication.pair import REPLICA_TIMED_OUT
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.sessions import SupersededError
 
@@ -30,9 +32,9 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
         case plan.WriteRejectedError() if error.not_primary:
             return not_primary_error(service)
         case plan.WriteRejectedError():
-            return ApiError(503, error.reason, headers=RETRY_HEADERS, definite=True)
+            return _write_error(error.reason, service, is_definite=True)
         case plan.OutcomeUnknownError():
-            return ApiError(503, str(error), headers=RETRY_HEADERS, definite=False)
+            return _write_error(str(error), service, is_definite=False)
         case plan.IdempotencyKeyReusedError():
             return ApiError(422, "Idempotency-Key was used for another request")
         case SupersededError():
@@ -58,6 +60,13 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
             )
         case _:
             return None
+
+
+def _write_error(message: str, service: Service, *, is_definite: bool) -> ApiError:
+    error = ApiError(503, message, headers=RETRY_HEADERS, definite=is_definite)
+    if message.startswith((NO_REPLICA, REPLICA_TIMED_OUT)):
+        error.details["reason"] = service.routing.explain_missing_replica()
+    return error
 
 
 def _operation_error(error: plan.OperationFailedError) -> ApiError:

@@ -4,17 +4,15 @@ OVERVIEW = """\
 A replicated key-value store for secrets. To send requests from this page, first enter a token under
 **Authentication**. Requests change the store's real data.
 
-**Choosing a node.** Both nodes serve reads. The replica responds to a write with 421, whose
-`primary` field contains the primary's URL. These request headers change that:
+**Choosing a node.** The replica serves reads while it is known to have every acknowledged write. It
+responds to a write with 421, whose `primary` field contains the primary's URL. These request
+headers change that:
 
 * `X-Forward: true`: The replica forwards the request to the primary instead of responding with 421.
   The response has `X-Forwarded-To`. This is the default with `--behind_nat`, except for routes that
   concern one node, such as `/status` and `/admin/rotate`.
 * `X-Read-From: primary`: The replica responds to reads and watches with 421. A watch ends if its
   node stops being the primary.
-* `X-Read-From: any`: A primary that has lost its lease still serves the read, which may be stale.
-* `X-Existing-Cluster: true`: A new, empty node responds with 503 instead of starting a cluster of
-  its own.
 
 The response to a request with a valid token has the other node's URL in the header `X-Peer-Url`, if
 there is another node.
@@ -25,12 +23,6 @@ data. To exclude that, add a condition such as `expected_version`.
 
 **Errors.** The checks run in this order: 401, 400, 403, 421. A node that has no data yet, or whose
 data may be outdated, responds with 503 and a `reason`.
-
-A replica without a link to its primary may have missed a login or a renewal. If an `sst_` token
-seems invalid, that replica responds with 421 instead of 401 or 429, or with 503 if it would forward
-the request. It counts the request as unauthenticated, and audits it as `denied` with the detail
-`this replica cannot validate the token`. Routes about the node itself, such as `/status`, still
-reject the token.
 """
 
 # What each operation does, by the name of its handler.
@@ -205,10 +197,11 @@ OPERATIONS = {
         "A replica responds with 503 until the primary reports that it is in step, so that a "
         "rollout does not stop the primary too early. This wait begins when a node starts as the "
         "replica, becomes one, or reconnects to a primary that has continued alone. While the "
-        "primary is connected, the wait has no time limit. Otherwise it ends after 60 s, or "
-        "immediately if the replica's `--addr` is a loopback address, with a warning that reads "
-        "may be stale. A replica that has caught up stays ready when it loses the primary. The "
-        "wait does not affect other requests, including Vault's `sys/health`.\n\n"
+        "primary is connected, the wait has no time limit. In `available` mode, a replica without "
+        "its primary is never ready. In `strict` mode, a replica that is in step stays ready "
+        "without its primary. After a restart, it waits for 60 s, unless its `--addr` is a "
+        "loopback address. That wait does not affect other requests, including Vault's "
+        "`sys/health`.\n\n"
         "Needs no token, and is not audited."
     ),
     "metrics": (

@@ -106,7 +106,7 @@ class Layout:
     examples=[
         "main.py init store-a store-b store-c",
         "main.py init store-a store-b store-c --relay_port 8200",
-        "main.py init 10.0.0.1:8200 10.0.0.2:8200 --out production",
+        "main.py init 10.0.0.1:8200 10.0.0.2:8200 10.0.0.3:8200 --out production",
     ],
 )
 @click.argument("primary")
@@ -207,5 +207,8 @@ def _format_instructions(layout: Layout, nodes: Sequence[NodePlan], directory: P
     if layout.relay is not None:
         notes.append(f"Give Terraform and Vault's clients the address https://{layout.relay}.")
     if WITNESS not in layout.addresses:
-        notes.append("This pair has no witness, so you must promote the replica yourself.")
+        notes.append(
+            "This pair has no witness, so it rejects writes while either node is down. To survive "
+            "the loss of a node, name a third host."
+        )
     return format_instructions(directory, nodes, variables, notes)

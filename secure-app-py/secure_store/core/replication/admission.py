@@ -21,6 +21,8 @@ from secure_store.core.replication.pair import (
     reject_held,
 )
 
+NO_REPLICA = "Replica is not reached"
+
 
 def on_writes_arrived(
     state: PairState, effects: Effects, requests: tuple[int, ...], now_ms: int
@@ -88,7 +90,7 @@ def rejection_reason(state: PairState, now_ms: int) -> str:
     if can_admit(state, now_ms) or (state.durable.mode is Mode.AVAILABLE and state.confirmed):
         return ""
     suffix = "" if state.confirmed else " since this primary restarted"
-    return f"Replica is not reached{suffix}"
+    return NO_REPLICA + suffix
 
 
 def admit(state: PairState, effects: Effects) -> None:

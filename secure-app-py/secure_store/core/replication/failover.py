@@ -168,7 +168,7 @@ def on_verdict(state: PairState, effects: Effects, verdict: Verdict, now_ms: int
     if desired.role is Role.UNJOINED:
         # If the witness already serves a cluster, this node has lost its data and must join that
         # cluster as a replica.
-        if state.wants_replica and state.standing.is_new and not record.cluster_id:
+        if state.can_bootstrap and not record.cluster_id:
             primary.bootstrap(state, effects)
     elif (record.witness_id, record.cluster_id) != (desired.witness_id, desired.cluster_id):
         return

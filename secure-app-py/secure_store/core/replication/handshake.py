@@ -13,7 +13,6 @@ from secure_store.core.replication.log_shipping import start_catchup, start_snap
 from secure_store.core.replication.messages import (
     Conflict,
     Hello,
-    Mode,
     TailRequest,
     Welcome,
 )
@@ -30,11 +29,6 @@ from secure_store.core.replication.pair import (
 from secure_store.core.replication.records import Position, Record, follows
 
 
-def requested_mode(state: PairState) -> Mode:
-    """Return the mode from `--replication`, or the current mode if the flag is absent."""
-    return state.requested_mode or state.desired.mode
-
-
 def send_hello(state: PairState, effects: Effects, now_ms: int) -> None:
     """Start the handshake. The caller must wait until pending state changes are durable."""
     hello = Hello(
@@ -42,7 +36,7 @@ def send_hello(state: PairState, effects: Effects, now_ms: int) -> None:
         state.durable.cluster_id,
         state.durable.epoch,
         state.last,
-        requested_mode(state),
+        state.target_mode,
         state.desired.in_step,
         state.url,
         state.durable.epoch_start,
@@ -79,8 +73,8 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
         changes["peer_id"] = message.node_id
     if state.uses_witness and message.log_id != state.desired.peer_log_id:
         changes["peer_log_id"] = message.log_id
-    if state.desired.mode is not requested_mode(state):
-        changes["mode"] = requested_mode(state)  # The replica has already stored this mode.
+    if state.desired.mode is not state.target_mode:
+        changes["mode"] = state.target_mode  # The replica has already stored this mode.
     if changes:
         save_state(state, effects, **changes)
     replica_last = message.last

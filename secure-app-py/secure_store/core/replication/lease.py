@@ -79,6 +79,8 @@ def on_lease_request(
     """Grant a lease as the replica, after storing which witness the primary uses."""
     failover = state.failover
     failover.promised_until_ms = now_ms + LEASE_MS
+    if request.witness_id:
+        failover.is_adding_witness = False
     if state.desired.witness_id != request.witness_id:
         save_state(state, effects, witness_id=request.witness_id)
     verdict = failover.recent_verdict(now_ms)

@@ -86,7 +86,6 @@ from secure_store.core.replication.pair import (
     demote,
     discard_session,
     end_session,
-    reject_held,
     save_state,
     send,
     send_after,
@@ -115,14 +114,14 @@ def start(
 ) -> tuple[PairState, Effects]:
     """Build a node's initial state from its stored data, and return it with the startup effects.
 
-    `visible_seq` is the last record that the database knows to be decided. `is_copy` is true if the
-    data directory is a copy.
+    `visible_seq` is the last record that the database knows to be decided. `may_bootstrap` lets an
+    empty node start a cluster without a replica. `is_copy` is true if the data directory is a copy.
     """
     state = PairState(
         node_id=node_id,
         url=url,
         wants_replica=has_replica_flag or bool(durable.peer_url),
-        may_bootstrap=may_bootstrap and not (has_replica_flag or has_witness),
+        may_bootstrap=may_bootstrap or has_replica_flag,
         requested_mode=requested_mode,
         fresh_cluster_id=fresh_cluster_id,
         genesis=genesis,
@@ -136,7 +135,10 @@ def start(
         rejoin_deadline_ms=now_ms + REJOIN_WAIT_MS,
         # The previous run may have granted a lease a moment ago.
         failover=FailoverState(
-            has_witness, promised_until_ms=now_ms + LEASE_MS, claim_after_ms=now_ms + LEASE_MS
+            has_witness,
+            is_adding_witness=has_witness and not durable.witness_id,
+            promised_until_ms=now_ms + LEASE_MS,
+            claim_after_ms=now_ms + LEASE_MS,
         ),
     )
     effects = Effects()
@@ -145,7 +147,8 @@ def start(
         if is_copy and durable.peer_id:
             unverified_copy.start(state, effects)
     standing.on_change(state, effects, initial_standing or Standing())
-    if durable.role is Role.PRIMARY and requested_mode is Mode.STRICT:
+    is_becoming_strict = state.target_mode is Mode.STRICT and durable.mode is not Mode.STRICT
+    if durable.role is Role.PRIMARY and is_becoming_strict:
         # The mode must be durable before the replica learns of it.
         save_state(state, effects, mode=Mode.STRICT)
     if state.desired.role is Role.PRIMARY and state.wants_replica:
@@ -224,9 +227,7 @@ def _is_current_link(state: PairState, link: int) -> bool:
 def _on_writes_arrived(
     state: PairState, effects: Effects, requests: tuple[int, ...], now_ms: int
 ) -> None:
-    if state.desired.role is Role.REPLICA or (
-        state.desired.role is Role.UNJOINED and not state.can_bootstrap
-    ):
+    if state.desired.role is not Role.PRIMARY:
         effects.reject += [Rejected(r, "Not the primary", not_primary=True) for r in requests]
         return
     admission.on_writes_arrived(state, effects, requests, now_ms)
@@ -320,12 +321,7 @@ def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
         now_ms >= state.promoting.deadline_ms or state.session is None
     ):
         _retry_promotion(state, effects, now_ms)
-    if state.desired.role is Role.UNJOINED:
-        if not state.can_bootstrap:
-            reject_held(state, effects, "Not the primary", not_primary=True)
-        elif state.has_overdue_held_write(now_ms):
-            primary.bootstrap(state, effects)
-    elif state.desired.role is Role.PRIMARY:
+    if state.desired.role is Role.PRIMARY:
         primary.tick(state, effects, now_ms)
         step_down.offer_takeover(state, effects, now_ms)
     failover.tick(state, effects, now_ms)
@@ -359,7 +355,7 @@ def _on_message(
     if state.desired.role is Role.PRIMARY and session.dialed:
         _on_message_as_primary(state, effects, message, now_ms)
     elif state.desired.role is Role.REPLICA and not session.dialed:
-        _on_message_as_replica(state, effects, link, message, now_ms)
+        _on_message_as_replica(state, effects, session, message, now_ms)
 
 
 def _on_message_as_primary(
@@ -395,7 +391,7 @@ def _on_message_as_primary(
 
 
 def _on_message_as_replica(
-    state: PairState, effects: Effects, link: int, message: Message, now_ms: int
+    state: PairState, effects: Effects, session: Session, message: Message, now_ms: int
 ) -> None:
     match message:
         case Records():
@@ -403,12 +399,12 @@ def _on_message_as_replica(
         case PrimaryDurable(seq):
             replica.on_primary_durable(state, effects, seq, now_ms)
         case InStep():
-            state.has_caught_up = True
+            state.has_caught_up = session.is_live = True
             save_state(state, effects, confirmed_in_step=True)
         case LeaseRequest():
             lease.on_lease_request(state, effects, message, now_ms)
         case TailRequest(after):
-            effects.fetch.append(Fetch(link, after.seq, after.seq + BATCH_RECORDS))
+            effects.fetch.append(Fetch(session.link, after.seq, after.seq + BATCH_RECORDS))
         case SnapshotBegin():
             replica.on_snapshot_begin(state, effects, message)
         case SnapshotRows():

@@ -62,6 +62,7 @@ BATCH_BYTES = 1 << 20
 # The in-step flag may be set if the replica lags by at most this many records.
 MAX_IN_STEP_LAG = 256
 MAX_WAITING_WRITES = 10_000  # Maximum number of held and undecided writes.
+REPLICA_TIMED_OUT = "Replica did not confirm in time"  # An `error` of the HTTP API.
 
 
 class Phase(Enum):
@@ -141,9 +142,9 @@ class Session:
     # The last record that is durable on the primary, or 0 until the primary has verified that this
     # log is a prefix of its own. The replica makes no later record visible.
     primary_durable_seq: int = 0
-    # The end of the primary's log when the link opened, or 0 if the replica was still in step. The
-    # replica serves no reads until this record is visible.
-    catch_up_seq: int = 0
+    # Whether `InStep` has arrived on this link. The primary then acknowledges no write alone until
+    # it has closed the link.
+    is_live: bool = False
     # The snapshot that is being received. It is None unless the phase is `INSTALLING`.
     staging: SnapshotBegin | None = None
     # The number of rows received for `staging`. It must match the count in `SnapshotEnd`.
@@ -200,6 +201,8 @@ class FailoverState:
     # Whether the node was started with --witness. A pair can still rely on a witness without that
     # flag, until it has agreed to use none. See `PairState.uses_witness`.
     has_witness: bool = False
+    # Whether the node was started with --witness, and knows of no witness that the pair had before.
+    is_adding_witness: bool = False
     # The latest response from the witness, or None before the first. It may be old, or come from a
     # witness that the pair has not agreed on. `recent_verdict` checks its age.
     verdict: Verdict | None = None
@@ -264,11 +267,10 @@ class PairState:
     # Whether the node is part of a pair: it has --replica, or a peer was known at its start or at
     # its promotion. If false, a primary decides records alone and is never degraded.
     wants_replica: bool
-    # Whether a new node may start a cluster at its first write. It is false with --primary, and
-    # also with --replica or --witness, which bootstrap at the start or on the witness's verdict.
+    # Whether the flags let an empty node start a cluster: it has --replica, or only itself in
+    # --peers.
     may_bootstrap: bool
-    # The value of --replication, or None to keep the stored mode. A promotion resets it to None,
-    # so that the new primary keeps the pair's mode.
+    # The value of --replication, or None. See `target_mode`.
     requested_mode: Mode | None
     # The ID and the first payload of the cluster that this node would bootstrap. Both are random,
     # so the node draws them in advance.
@@ -400,8 +402,22 @@ class PairState:
 
     @property
     def can_bootstrap(self) -> bool:
-        """Whether the first write to this empty node would start a cluster."""
-        return self.may_bootstrap and self.standing.is_new
+        """Whether this node is empty, and neither its flags nor its peer show another cluster."""
+        return self.desired.role is Role.UNJOINED and self.may_bootstrap and self.standing.is_new
+
+    @property
+    def target_mode(self) -> Mode:
+        """The mode in which this node runs the pair while it is the primary.
+
+        Without a witness, nothing would keep a replica that has missed writes from taking over, so
+        only the flag selects `available`. A pair that gains a witness switches to that mode, and
+        one that already has a witness keeps its stored mode.
+        """
+        if self.requested_mode is not None:
+            return self.requested_mode
+        if not self.failover.has_witness:
+            return Mode.STRICT
+        return Mode.AVAILABLE if self.failover.is_adding_witness else self.desired.mode
 
     @property
     def in_step(self) -> bool:
@@ -449,15 +465,19 @@ class PairState:
         """
         return self.visible_seq < self.restart_seq
 
-    def is_catching_up(self) -> bool:
-        """Return whether this is a replica that lacks acknowledged writes, or may be a rollback."""
+    def has_all_writes(self, now_ms: int) -> bool:
+        """Return whether this replica can show every write that the primary has acknowledged.
+
+        In `available` mode, the primary continues alone once a write has waited for
+        `REPLICA_WAIT_MS`, which may be before this node has noticed a broken link.
+        """
         desired, session = self.desired, self.session
-        if desired.role is not Role.REPLICA:
+        if self.is_unverified_copy or self.visible_seq < max(1, desired.first_copy_seq):
             return False
-        if self.is_unverified_copy:
-            return True
-        catch_up_seq = session.catch_up_seq if session is not None else 0
-        return self.visible_seq < max(1, desired.first_copy_seq, catch_up_seq)
+        if desired.mode is Mode.STRICT:
+            return desired.confirmed_in_step
+        is_live = session is not None and session.is_live
+        return is_live and now_ms - (self.last_contact_ms or 0) < REPLICA_WAIT_MS
 
 
 def persist(state: PairState, effects: Effects, op: PersistOp) -> int:

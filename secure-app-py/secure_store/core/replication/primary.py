@@ -3,13 +3,11 @@
 The rest of the role is in `admission.py`, `handshake.py`, `log_shipping.py`, `commit.py` and
 `handover.py`. `pair.py` describes the protocol and defines its terms.
 
-The flags determine when a new node bootstraps:
+An empty node may have lost the data of a pair, so it bootstraps only in these cases:
 
-* Without `--replica`, the node holds its first write for one second. It then bootstraps, unless a
-  primary has connected or `--primary` is set.
-* With `--replica`, the node tries once to reach its replica, which may belong to a cluster. It then
-  starts alone, so that the first request does not depend on a second terminal.
-* With `--peers`, the node waits until the replica has confirmed the order of the list.
+* It is the initial primary, and its replica has reported that it is empty too. If the pair has a
+  witness, that must report no cluster either.
+* It is the only node in `--peers`.
 """
 
 from itertools import takewhile
@@ -22,6 +20,7 @@ from secure_store.core.replication.log_shipping import send_records, update_in_s
 from secure_store.core.replication.messages import Mode, PrimaryDurable, Role
 from secure_store.core.replication.pair import (
     MAX_REPLICA_WAIT_MS,
+    REPLICA_TIMED_OUT,
     REPLICA_WAIT_MS,
     PairState,
     PendingWrite,
@@ -42,7 +41,7 @@ def bootstrap(state: PairState, effects: Effects) -> None:
         role=Role.PRIMARY,
         cluster_id=state.fresh_cluster_id,
         epoch=1,
-        mode=state.requested_mode or Mode.AVAILABLE,
+        mode=state.target_mode,
     )
     record = next_record(state.fresh_cluster_id, state.last, 1, state.genesis)
     append_records(state, effects, (record,))
@@ -112,7 +111,7 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     overdue = list(takewhile(lambda w: w.arrived_ms + wait_ms <= now_ms, state.pending))
     for write in overdue:
         state.pending.popleft()
-        effects.unknown.append((write.request, "Replica did not confirm in time"))
+        effects.unknown.append((write.request, REPLICA_TIMED_OUT))
 
 
 def _replica_deadline_ms(state: PairState, write: PendingWrite) -> int:

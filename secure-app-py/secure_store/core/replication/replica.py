@@ -37,6 +37,7 @@ from secure_store.core.replication.pair import (
     BATCH_BYTES,
     BATCH_RECORDS,
     HANDOVER_TIMEOUT_MS,
+    REPLICA_TIMED_OUT,
     REPLICA_WAIT_MS,
     Greeting,
     PairState,
@@ -121,7 +122,6 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
     if any(getattr(state.desired, name) != value for name, value in changes.items()):
         save_state(state, effects, **changes)
     state.session = Session(link, False, now_ms, now_ms)
-    state.session.catch_up_seq = 0 if still_in_step else hello.last.seq
     state.has_caught_up &= still_in_step
     state.last_contact_ms = state.failover.followed_ms = now_ms
     state.failover.handed_over = False
@@ -387,7 +387,7 @@ def begin_promotion(
     state.persisting_promotion = PersistingPromotion(request, forced)
     if state.desired.role is Role.PRIMARY:
         end_session(state, effects, "this node starts a new epoch")
-        abandon_pending(state, effects, "Replica did not confirm in time")
+        abandon_pending(state, effects, REPLICA_TIMED_OUT)
     # Without the witness, skip an epoch, which the witness may have started for the other node.
     epoch = state.desired.epoch + (2 if bypasses_witness and state.uses_witness else 1)
     save_state(
@@ -396,6 +396,7 @@ def begin_promotion(
         role=Role.PRIMARY,
         epoch=epoch,
         epoch_start=state.last,
+        mode=Mode.STRICT if state.target_mode is Mode.STRICT else state.desired.mode,
         in_step=False,
         confirmed_in_step=False,
         handover_position=None,
@@ -416,7 +417,6 @@ def on_promotion_durable(state: PairState, effects: Effects, now_ms: int) -> Non
     request, forced = state.persisting_promotion
     state.persisting_promotion = None
     state.wants_replica = bool(state.desired.peer_url)
-    state.requested_mode = None
     state.confirmed = True
     state.is_unverified_copy = False
     state.handing_over = state.failover.handed_over = False

@@ -7,7 +7,6 @@ takes a lease nor claims an epoch. Only a forced promotion overrides that.
 
 from secure_store.core.replication import handover, primary, unverified_copy
 from secure_store.core.replication.effects import Effects, Standing
-from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState, abandon_pending, end_session, reject_held
 
 
@@ -27,6 +26,5 @@ def on_change(state: PairState, effects: Effects, standing: Standing) -> None:
         reject_held(state, effects, reason, not_primary=False)
         abandon_pending(state, effects, reason)
     # With a witness, the node bootstraps only after the witness has reported no cluster.
-    is_founder = state.wants_replica and not state.failover.has_witness
-    if state.desired.role is Role.UNJOINED and is_founder and standing.is_new:
+    if state.can_bootstrap and not state.failover.has_witness:
         primary.bootstrap(state, effects)

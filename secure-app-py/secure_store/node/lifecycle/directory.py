@@ -46,11 +46,12 @@ class Obstacle(Enum):
     """The problems of the pair's setup for which a node waits. See `Gap` for those of its data."""
 
     UNCONFIRMED_ORDER = (
-        "The node is waiting for {url}. Start that node, and check that the two trust each other's "
-        "certificates"
+        "The node is waiting for {url}{failure}. Start that node, and check that the two trust "
+        "each other's certificates"
     )
     DIFFERENT_ORDER = (
-        "{name} has the same place in its list: --peers must have the same order on both nodes"
+        "The flags of {name} give it the same role: --peers must have the same order on both "
+        "nodes, and only one node may have --replica or --primary"
     )
     NOT_THE_REPLICA = (
         "{name} is already a primary, and does not replicate to this node. To make this node its "
@@ -84,6 +85,7 @@ class Directory(DirectoryFacts):
         self.has_met_peer = False
         self.sighted_seq = 0
         self._order_problem: Obstacle | None = None  # See `confirm_peer_order`.
+        self._failure = ""  # The detail for that problem's message.
         # The state, the peer's report and the required record in the latest call of `compare`.
         self._comparison: tuple[DurableState, Report | None, int] = DurableState(), None, 0
 
@@ -94,7 +96,7 @@ class Directory(DirectoryFacts):
 
     def may_bootstrap(self) -> bool:
         """Return whether the flags and the peer allow a new cluster."""
-        return not (self.config.primary or self._order_problem)
+        return self.config.is_single or bool(self.config.replica and not self._order_problem)
 
     def members(self) -> list[str]:
         """Return the members according to the commit marker."""
@@ -161,12 +163,15 @@ class Directory(DirectoryFacts):
             suspension = OUTDATED
         return Standing(suspension, is_outdated, is_new=lifecycle.state is State.BOOTSTRAPPING)
 
-    def confirm_peer_order(self) -> bool:
-        """Return whether `--peers` allows an empty node to open, and update the lifecycle.
+    def confirm_peer_order(self, failure: str) -> bool:
+        """Return whether the peer's report allows an empty node to open, and update the lifecycle.
 
-        Two nodes that are each first in their own list would form two clusters. The first node
-        therefore waits for the report of the second.
+        The initial primary may have lost its disk, and two nodes that are each first in their own
+        list would form two clusters. It therefore waits for the report of its replica.
+
+        `failure` describes why the latest attempt to reach the peer has failed, if that is known.
         """
+        self._failure = failure and f": {failure}"
         peer, self._order_problem = self.peer, None
         if self.lifecycle.condition is Condition.EMPTY:
             if peer is None:
@@ -192,6 +197,7 @@ class Directory(DirectoryFacts):
             epoch=state.epoch,
             seq=required_seq,
             url=config.replica,
+            failure=self._failure,
             own_url=f"{socket.gethostname()}:{config.addr.port}" if is_wildcard else config.url,
         )
         return f"{text}. {self._describe_remedy(state, peer)}" if isinstance(reason, Gap) else text
@@ -352,7 +358,7 @@ class OpenDirectory(OpenDirectoryFacts):
         if peer.condition is Condition.EMPTY and not state.wants_replica:
             return [
                 f"{peer.member} is waiting for data, but this primary has no replica. Restart this "
-                f"node with --replica and the address of {peer.member}."
+                f"node with --replica and the address of {peer.member}, and without --peers."
             ]
         return []
 

@@ -19,7 +19,7 @@ from secure_store.storage.integrity import commit_marker, repair
 from secure_store.storage.integrity.inspection import inspect_data
 from secure_store.storage.keyring import Keyring
 from secure_store.transport.inquiries import create_inquiries
-from secure_store.transport.link import PEER_PATH, PEER_SERVICE
+from secure_store.transport.link import PEER_PATH, PEER_SERVICE, describe_connection_error
 from secure_store.transport.listener import serve_links_only
 from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WITNESS_PATH, WITNESS_SERVICE
@@ -36,10 +36,7 @@ from secure_store.vendor.nodekit.lifecycle.record import read_record
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError
 
-# How long a start waits for the first response of the peer, and for that of the witness. A node
-# that may bootstrap waits longer, so that a peer which starts at the same time responds to it.
-SURVEY_S = 0.25
-BOOTSTRAP_SURVEY_S = 1.0
+SURVEY_S = 0.25  # How long a start waits for the first response of the peer, and of the witness.
 DRAIN_TIMEOUT_S = 0.2
 
 
@@ -102,7 +99,6 @@ class Startup:
             OSError: A file cannot be moved or written.
         """
         config, lifecycle = self._config, self._lifecycle
-        is_new = config.replica is not None and not (config.data_dir / "store.db").exists()
         install_sighup_handler(stop, lambda: None)
         async with AsyncExitStack() as stack:
             if config.witness is not None and witness_tls is not None:
@@ -117,7 +113,7 @@ class Startup:
                 self._inquiries,
                 stop_event=stop,
                 listen=partial(self._listen, listening_socket, stack),
-                survey_s=BOOTSTRAP_SURVEY_S if is_new else SURVEY_S,
+                survey_s=SURVEY_S,
                 is_usable=self._is_usable,
             )
             if is_usable and lifecycle.condition is Condition.DAMAGED:
@@ -151,7 +147,10 @@ class Startup:
 
     def _is_usable(self, lifecycle: Lifecycle) -> bool:
         """Return whether to proceed. An outdated node opens, so that it can be promoted."""
-        if len(self._config.peers) > 1 and not self._directory.confirm_peer_order():
+        error = self._inquiries.last_error
+        if not self._directory.confirm_peer_order(
+            describe_connection_error(error) if error else ""
+        ):
             return False
         if lifecycle.condition is Condition.DAMAGED:
             return lifecycle.state is State.REPAIRING

@@ -20,6 +20,7 @@ from secure_store.core.replication.effects import (
 from secure_store.core.replication.messages import (
     Ack,
     Hello,
+    InStep,
     LeaseRequest,
     Mode,
     Records,
@@ -132,7 +133,10 @@ def test_new_replica_is_catching_up_even_after_restart() -> None:
     node.connect_primary(SECOND.position, 1)
     node.step(Received(1, Records(1, (FIRST,), 2), 1))
     node = Node("b", node.state.durable, FIRST.position)
-    assert node.state.is_catching_up()
+    assert node.state.desired.first_copy_seq == 2
     node.connect_primary(SECOND.position, 2)
     node.step(Received(2, Records(1, (SECOND,), 2), 2))
-    assert not node.state.is_catching_up()
+    assert node.state.desired.first_copy_seq == 0
+    assert not node.state.has_all_writes(2)
+    node.step(Received(2, InStep(), 2))
+    assert node.state.has_all_writes(2)
