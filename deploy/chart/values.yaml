@@ -14,8 +14,10 @@ storageClass: ""
 # The DNS domain of the Kubernetes cluster. It is part of the nodes' addresses, so it cannot change.
 clusterDomain: cluster.local
 
-# With "required", two pods of one service never share a machine. Use that in production.
-antiAffinity: preferred
+# With "required", two pods of one service never share a machine, so the cluster needs as many
+# machines as the largest service has pods. For a trial on fewer, use "preferred". One machine can
+# then hold every copy of a write.
+antiAffinity: required
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

@@ -175,6 +175,14 @@ def test_wrong_values_are_rejected(setting, message):
     assert message in result.stderr
 
 
+def test_pods_of_a_service_never_share_a_machine():
+    for pod in render_pods().values():
+        (rule,) = pod["affinity"]["podAntiAffinity"][
+            "requiredDuringSchedulingIgnoredDuringExecution"
+        ]
+        assert rule["topologyKey"] == "kubernetes.io/hostname"
+
+
 def test_optional_values_may_be_null():
     assert render_pods("nodeSelector=null,tolerations=null,podLabels=null") == render_pods()
 
@@ -186,7 +194,7 @@ def test_values_of_the_first_release_are_sufficient(tmp_path):
     for settings in ((), ("networkPolicy.enabled=true", "serviceAccount.create=true")):
         result = run_template(*settings, chart=chart)
         assert result.returncode == 0, result.stderr
-        assert result.stdout == run_template(*settings).stdout
+        assert result.stdout == run_template(*settings, "antiAffinity=preferred").stdout
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,10 @@ def shell(tmp_path_factory, import_path):
     if CLUSTER == "kind":
         shell.variables["KUBECONFIG"] = str(shell.directory / "kubeconfig")
         shell.variables["KIND_CLUSTER_NAME"] = shell.project
-        shell.run("kind create cluster --wait 5m")
+        nodes = [{"role": role} for role in ("control-plane", *["worker"] * 3)]
+        config = {"kind": "Cluster", "apiVersion": "kind.x-k8s.io/v1alpha4", "nodes": nodes}
+        (shell.directory / "kind.json").write_text(json.dumps(config))
+        shell.run(f"kind create cluster --wait 5m --config {shell.directory / 'kind.json'}")
     try:
         shell.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
         yield shell
