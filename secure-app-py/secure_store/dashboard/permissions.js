@@ -74,11 +74,10 @@ export class Permissions {
   }
 }
 
-/** Add `destroy` to the rules whose `delete` implies it. See `effective_rules` in core/policy.py. */
+/** Add `destroy` to the rules that deny `delete`. See `effective_rules` in core/access/policy.py. */
 function withImpliedDestroy(rules) {
-  const namesDestroy = rules.some(({ verbs }) => verbs.includes("destroy"));
   return rules.map((rule) => {
-    const isImplied = rule.verbs.includes("delete") && (rule.effect === "deny" || !namesDestroy);
+    const isImplied = rule.effect === "deny" && rule.verbs.includes("delete");
     return isImplied ? { ...rule, verbs: [...rule.verbs, "destroy"] } : rule;
   });
 }

@@ -144,7 +144,7 @@ def error_response(request: RequestContext, error: ApiError) -> Response:
             status, errors = 403, [INVALID_TOKEN, error.error]
             log_refusal(error.status, error.to_json())
         case 401 | 403:
-            status, errors = 403, [DENIED]
+            status, errors = 403, [DENIED, *_details(error)]
         case 404 if error.error == "Key not found":
             errors = []
         case 421:

@@ -113,25 +113,25 @@ def test_list_history_delete_and_destroy(store: Store) -> None:
     assert store.command("delete", "life/b").exit_code == 1
 
 
-def test_destroy_is_a_separate_right_only_in_roles_that_name_it(store: Store) -> None:
+def test_delete_never_allows_destroy(store: Store) -> None:
     put(store, {"rights/a": 1, "rights/b": 1})
     allow = {"pattern": "rights/*", "verbs": ["read", "write", "delete"]}
-    deny = {"pattern": "*", "verbs": ["destroy"], "effect": "deny"}
-    token = store.token_for("careful", allow, deny)
-    assert store.client().policy("careful") == [{**allow, "effect": "allow"}, deny]
+    token = store.token_for("careful", allow)
     assert store.client(token).delete("rights/a").version == 1
-    with pytest.raises(Forbidden):
+    with pytest.raises(Forbidden, match="the verb destroy"):
         store.client(token).destroy("rights/a")
     for method, path, body in (
         ("POST", "destroy", {"versions": [1]}),
         ("DELETE", "metadata", None),
         ("POST", "metadata", {"max_versions": 1}),
+        ("POST", "metadata", {"delete_version_after": "1s"}),
     ):
         assert store.send(method, f"/v1/secret/{path}/rights/a", body, token).status == 403
-    earlier_token = store.token_for("earlier", allow)
+    assert store.client(token).undelete("rights/a").version == 1
+    cleaner = store.token_for("cleaner", {**allow, "verbs": ["delete", "destroy"]})
     with pytest.raises(Forbidden):
-        store.client(token).create_child_token("earlier")
-    store.client(earlier_token).destroy("rights/b")
+        store.client(token).create_child_token("cleaner")
+    store.client(cleaner).destroy("rights/b")
 
 
 # run

@@ -41,7 +41,7 @@ class Rule(NamedTuple):
 
 
 BUILT_IN_POLICIES = {
-    "admin": [Rule("*", verb) for verb in VERBS if verb != "destroy"],
+    "admin": [Rule("*", verb) for verb in VERBS],
     "user": [Rule("*", "read"), Rule("*", "list")],
 }
 
@@ -250,18 +250,11 @@ class Model:
     # Authorization
 
     def rules(self, roles: Roles) -> list[Rule]:
-        """Return the rules of some roles, with the `destroy` rules that `delete` implies."""
+        """Return the rules of some roles. Denying `delete` denies `destroy` too."""
         policies = BUILT_IN_POLICIES | self.files.policies | self.stored_policies
         rules = [rule for role in roles for rule in policies.get(role, [])]
-        denials = [rule.pattern for rule in rules if rule.verb == "destroy" and not rule.allows]
-        for policy in (policies.get(role, []) for role in roles):
-            names_destroy = any(rule.verb == "destroy" for rule in policy)
-            for rule in (rule for rule in policy if rule.verb == "delete"):
-                keys = [key for key in self.keys if matches(rule.pattern, key)]
-                is_covered = any(all(matches(denial, key) for key in keys) for denial in denials)
-                if not (rule.allows and (names_destroy or is_covered)):
-                    rules.append(rule._replace(verb="destroy"))
-        return rules
+        denials = [rule for rule in rules if rule.verb == "delete" and not rule.allows]
+        return rules + [rule._replace(verb="destroy") for rule in denials]
 
     def roles(self, caller: Caller) -> Roles:
         """Return a valid token's own roles."""

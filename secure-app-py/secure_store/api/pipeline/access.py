@@ -22,6 +22,7 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 
 REALM = 'Bearer realm="secure-store"'
 ESCALATION = "the requested roles have more permissions than this token"
+DESTROY_REQUIRED = "permanent removal needs the verb destroy: add it to the policy of a role"
 INVALID_LOGIN = "Invalid role ID or secret ID"
 INVALID_JWT = "Invalid JWT"
 INVALID_SERVICE_ACCOUNT = "Invalid service account token"
@@ -115,7 +116,10 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
     """Raise a 403 unless the principal may perform `verb` on `key`."""
     if not context.service.authorizer.allows(context.principal, verb, key):
         context.service.authorizer.log_denied(context.principal, verb, key)
-        raise forbidden_error()
+        error = forbidden_error()
+        if verb == "destroy":  # The request need not name this verb, as when it lowers a limit.
+            error.details["detail"] = DESTROY_REQUIRED
+        raise error
     context.permissions.append((verb, key))
 
 
@@ -144,7 +148,7 @@ def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
 
 
 def forbidden_error(reason: str = "") -> ApiError:
-    """Build a 403. All denials have the same body, so `reason` goes into `WWW-Authenticate`."""
+    """Build a 403. The body must reveal no rule, so `reason` goes into `WWW-Authenticate`."""
     challenge = REALM + ', error="insufficient_scope"'
     if reason:
         challenge += f', error_description="{reason}"'

@@ -77,9 +77,7 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
     FILE contains a JSON list of rules, or an object with that list under "rules". A rule has a
     "pattern", "verbs" and an optional "effect". Use - to read from standard input.
 
-    In a role that never names `destroy`, allowing `delete` also allows `destroy`. A rule that
-    denies `destroy` prevents that for each `delete` rule whose whole pattern it covers, even from
-    another role of the same token. A rule that denies `delete` always denies `destroy` too.
+    Allowing `delete` does not allow `destroy`. A rule that denies `delete` denies `destroy` too.
 
     The command prints the following warnings, but still applies the change.
 

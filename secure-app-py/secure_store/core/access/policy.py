@@ -16,7 +16,7 @@ rules disagree, deny wins. If no rule matches, the request is denied.
 Each verb is decided separately, so only a deny rule restricts a wider allow rule. This differs from
 Vault, where the most specific path decides all verbs. `policy_review` warns about that difference.
 
-The verb `destroy` is newer than `delete`, which used to include it. See `effective_rules`.
+The one exception is that a rule which denies `delete` also denies `destroy`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -132,24 +132,12 @@ def covers(pattern: str, other: str) -> bool:
     return matches(pattern, other) and (pattern.endswith("*") or not other.endswith("*"))
 
 
-def effective_rules(rules: Sequence[Rule], destroy_denials: Sequence[str] = ()) -> list[Rule]:
-    """Return the rules of one role, together with the `destroy` rules that they imply.
-
-    In a role that never names `destroy`, allowing `delete` also allows `destroy`. This preserves
-    the meaning of policies that are older than that verb. Denying `delete` always denies `destroy`.
-
-    `destroy_denials` has the patterns for which the token's roles deny `destroy`. A rule that one
-    of them covers implies nothing, because it would otherwise win by being more specific.
-    """
-    names_destroy = any("destroy" in rule.verbs for rule in rules)
+def effective_rules(rules: Sequence[Rule]) -> list[Rule]:
+    """Return the rules, and a denial of `destroy` for each rule that denies `delete`."""
     implied = [
-        Rule(rule.pattern, ("destroy",), rule.effect)
+        Rule(rule.pattern, ("destroy",), Effect.DENY)
         for rule in rules
-        if "delete" in rule.verbs
-        and (
-            rule.effect is Effect.DENY
-            or not (names_destroy or any(covers(d, rule.pattern) for d in destroy_denials))
-        )
+        if "delete" in rule.verbs and rule.effect is Effect.DENY
     ]
     return [*rules, *implied]
 
@@ -248,7 +236,7 @@ class CompiledRules:
 
 
 BUILT_IN_ROLES: dict[str, tuple[Rule, ...]] = {
-    "admin": (Rule("*", ("read", "write", "delete", "list", "audit", "admin")),),
+    "admin": (Rule("*", VERBS),),
     "user": (Rule("*", ("read", "list")),),
 }
 
@@ -301,14 +289,7 @@ class PolicySet:
 
     def rules(self, roles: tuple[str, ...]) -> list[Rule]:
         """Return the combined effective rules of `roles`."""
-        policies = [self.roles.get(role, ()) for role in roles]
-        destroy_denials = [
-            rule.pattern
-            for rules in policies
-            for rule in rules
-            if "destroy" in rule.verbs and rule.effect is Effect.DENY
-        ]
-        return [rule for rules in policies for rule in effective_rules(rules, destroy_denials)]
+        return effective_rules([rule for role in roles for rule in self.roles.get(role, ())])
 
     def compiled(self, roles: tuple[str, ...]) -> CompiledRules:
         """Return the combined rules of `roles` in compiled form."""

@@ -151,8 +151,6 @@ def _find_leaked_verbs(
         if (verb in rule.verbs) == (rule.effect is Effect.DENY)
         and policies.compiled(roles).allows(verb, key)
         and not any(each.pattern == pattern and verb in each.verbs for each in rules)
-        # Naming `destroy` for the first time would take it away from the role's other keys.
-        and (verb != "destroy" or any("destroy" in each.verbs for each in rules))
         # Denying `delete` would deny `destroy` too.
         and (verb != "delete" or rule.effect is Effect.DENY or "destroy" not in rule.verbs)
     )

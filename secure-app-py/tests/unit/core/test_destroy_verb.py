@@ -1,4 +1,4 @@
-"""Tests of the verb `destroy`, which policies of earlier releases do not name."""
+"""Tests of the verb `destroy`."""
 
 import pytest
 
@@ -12,7 +12,8 @@ DELETE = Rule("app/*", ("delete",))
 @pytest.mark.parametrize(
     ("rules", "may_delete", "may_destroy"),
     [
-        ((DELETE,), True, True),
+        ((DELETE,), True, False),
+        ((Rule("app/*", ("delete", "destroy")),), True, True),
         ((DELETE, Rule("app/db", ("delete",), Effect.DENY)), False, False),
         ((DELETE, Rule("*", ("destroy",), Effect.DENY)), True, False),
         ((DELETE, Rule("tmp/*", ("destroy",))), True, False),
@@ -20,7 +21,7 @@ DELETE = Rule("app/*", ("delete",))
         ((Rule("*", ("destroy",)), Rule("app/*", ("delete",), Effect.DENY)), False, False),
     ],
 )
-def test_delete_includes_destroy_unless_the_role_names_it(
+def test_destroy_needs_its_own_rule_and_is_denied_with_delete(
     rules: tuple[Rule, ...], may_delete: bool, may_destroy: bool
 ) -> None:
     policies = PolicySet({"role": rules})
@@ -28,21 +29,8 @@ def test_delete_includes_destroy_unless_the_role_names_it(
     assert policies.allows(("role",), "destroy", "app/db") is may_destroy
 
 
-@pytest.mark.parametrize(
-    ("denied", "deletable", "may_destroy"),
-    [
-        ("*", "app/*", False),
-        ("app/*", "app/db", False),
-        ("+/+", "app/+", False),
-        ("other/*", "*", True),
-    ],
-)
-def test_denial_of_destroy_also_works_from_another_role(
-    denied: str, deletable: str, may_destroy: bool
-) -> None:
-    roles = {"a": (Rule(deletable, ("delete",)),), "b": (Rule(denied, ("destroy",), Effect.DENY),)}
-    assert PolicySet(roles).allows(("a", "b"), "delete", "app/db")
-    assert PolicySet(roles).allows(("a", "b"), "destroy", "app/db") is may_destroy
+def test_built_in_admin_may_destroy() -> None:
+    assert PolicySet().allows(("admin",), "destroy", "app/db")
 
 
 def test_destroy_is_stored_as_a_marker_rule() -> None:

@@ -48,7 +48,7 @@ def permissions(rules: tuple[Rule, ...]) -> set[tuple[str, str]]:
         ("a/* read; !+/b/* read", "", "!a/b/* read"),
         ("a/b/* read", "a/* read write", "!a/b/* write"),
         ("!a/* read", "a/b read", "!a/b read"),
-        ("!+/b destroy", "a/* delete", "!a/b destroy"),
+        ("!+/b destroy", "a/* destroy", "!a/b destroy"),
     ],
 )
 def test_apparent_restriction_names_its_remedy(rules: str, other: str, remedy: str) -> None:
@@ -94,7 +94,7 @@ def test_rule_without_effect_is_reported_once(rules: str) -> None:
     [
         ("a/* read", "* read", "read on '+'"),
         ("a/* read; !a/b read", "a/* read", "read on 'a/b'"),
-        ("a delete; b destroy", "a delete", "destroy on 'a'"),
+        ("a delete", "a delete destroy", "destroy on 'a'"),
         ("!a/* read", "", "read on 'a/+'"),
         ("* read write", "a/* read", None),
         ("a/* read", "a/* read; !a/b read", None),
