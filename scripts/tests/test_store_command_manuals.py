@@ -252,7 +252,6 @@ async def test_retiring_the_first_admin_token(setup):
     entries = json.loads((setup.root / "a" / "tokens.json").read_text())
     remove = f"echo {shlex.quote(json.dumps(entries[1:]))} > tokens.json"
     await setup.run_and_wait_for_reload({"a": remove, "b": copy}, message)
-    assert "adopted 0 tokens and 0 AppRoles" in setup.run("a", "\n".join(adopt))
 
     setup.run("a", "secure-store token list", exit_code=1)
     setup.run("a", "secure-store login --secret_id_file web.secret --out web.token")

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
+from secure_store.core.access.lineage import role_names
 from secure_store.core.access.policy import Effect, PolicySet, Verb, find_deciding_rule
-from secure_store.core.access.tokens import Principal, role_names
+from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import (
     Change,
     Destroy,

@@ -541,7 +541,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
         Raises:
             Forbidden: The client's token is not static, or lacks a permission.
-            Conflict: The other token has no roles.
+            Conflict: The other token has no roles, or is not in the tokens file.
         """
         body = _encode_fields(accessor=accessor)
         tokens = approles = jwt_entries = 0

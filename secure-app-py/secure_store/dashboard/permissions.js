@@ -56,7 +56,7 @@ export class Permissions {
             <thead><tr><th scope="col">Name</th><th scope="col">Roles</th><th scope="col">Expires</th></tr></thead>
             <tbody>${this.#tokens.map((token) => html`
               <tr key=${token.accessor}><td class="name">${token.name || token.accessor}</td><td>${token.roles.join(", ")}</td>
-                <td>${token.expires_ms ? formatTimestamp(token.expires_ms) : "never"}${token.uses_left !== null && `, ${formatNumber(token.uses_left)} uses left`}</td></tr>`)}</tbody>
+                <td>${token.ended ? "ended with its static token" : token.expires_ms ? formatTimestamp(token.expires_ms) : "never"}${token.uses_left !== null && `, ${formatNumber(token.uses_left)} uses left`}</td></tr>`)}</tbody>
           </table></div>
           ${this.#total > MAX_ROWS && html`<p class="more">Showing the first ${MAX_ROWS} of ${formatNumber(this.#total)} tokens. <code>secure-store token list</code> prints all of them.</p>`}`}
       </section>`;

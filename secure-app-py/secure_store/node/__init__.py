@@ -10,7 +10,6 @@ engine.py         driving the state machine
 pending.py        requests that wait for the state machine
 authenticator.py  validating tokens
 authorizer.py     checking permissions
-static_roles.py   the roles that limit a static token's descendants
 key_reader.py     reads
 cursor.py         the position in a listing
 write_gate.py     the checks around a write

@@ -9,7 +9,7 @@ from itertools import batched
 
 import msgspec
 
-from secure_store.core.access.tokens import FILE_PREFIX
+from secure_store.core.access.lineage import FILE_PREFIX
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.static_access import AccessFiles

@@ -5,7 +5,9 @@ Valid tokens are cached until the next change to any token.
 
 import hmac
 
-from secure_store.core.access.tokens import Principal, plain_hash, token_hash
+from secure_store.core.access.lineage import RoleSets, read_static_ids
+from secure_store.core.access.tokens import Principal, StaticTokens, plain_hash, token_hash
+from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.replication.pair import PairState
 from secure_store.storage.static_access import AccessFiles
@@ -28,13 +30,13 @@ class Authenticator:
         self._token_cache: dict[bytes, Principal] = {}  # By token hash.
         self._scope_hasher = ScopeHasher(b"")
 
-    def authenticate(self, token: str) -> Principal | None:
-        """Return the principal for a token, or None if the token is not valid.
+    @property
+    def static_tokens(self) -> StaticTokens:
+        """This node's current static tokens."""
+        return self._access_files.tokens.value
 
-        On a cache miss, both hashes are always computed, so unknown and revoked tokens take equally
-        long.
-        """
-        view = self._view
+    def authenticate(self, token: str) -> Principal | None:
+        """Return the principal for a token, or None if the token is not valid."""
         digest = plain_hash(token)
         cached = self._token_cache.get(digest)
         if (
@@ -43,19 +45,29 @@ class Authenticator:
             and not 0 < cached.expires_ms <= self._clock.now_ms()
         ):
             return cached
-        static_principal = self._access_files.tokens.value.by_digest.get(digest)
+        principal = self.find(token)
+        if principal is None or not self.static_tokens.has_ancestors(principal.static_ids):
+            return None
+        # Cache only tokens without a use limit (-1), because a use count changes on every request.
+        if principal.uses_left < 0:
+            if len(self._token_cache) >= MAX_CACHED_TOKENS:
+                self._token_cache.clear()
+            self._token_cache[digest] = principal
+        return principal
+
+    def find(self, token: str) -> Principal | None:
+        """Return the principal for a token, even if one of its static ancestors has been removed.
+
+        Both hashes are always computed, so unknown and revoked tokens take equally long.
+        """
+        view = self._view
+        static_principal = self.static_tokens.by_digest.get(plain_hash(token))
         keyed_digest = token_hash(view.token_key or b"", token)
         stored_principal = view.tokens.find(keyed_digest, self._clock.now_ms())
         if stored_principal is not None and self._state.has_unconfirmed_tail():
             # Honor a revocation that is not decided yet.
             stored_principal = view.head_tokens.find(keyed_digest, self._clock.now_ms())
-        principal = static_principal or stored_principal
-        # Cache only tokens without a use limit (-1), because a use count changes on every request.
-        if principal is not None and principal.uses_left < 0:
-            if len(self._token_cache) >= MAX_CACHED_TOKENS:
-                self._token_cache.clear()
-            self._token_cache[digest] = principal
-        return principal
+        return static_principal or stored_principal
 
     def is_still_valid(self, principal: Principal, *, at_head: bool = False) -> bool:
         """Return whether the token of an open stream or a waiting request is still valid.
@@ -63,16 +75,26 @@ class Authenticator:
         If `at_head` is true, undecided records count too.
         """
         if principal.static_digest:
-            return principal in self._access_files.tokens.value
+            return self.static_tokens.has_ancestors(principal.static_ids)
         if not principal.accessor:  # The request is a login, or needs no token.
             return True
         tokens = self._view.head_tokens if at_head else self._view.tokens
         token = tokens.by_accessor.get(principal.accessor)
-        return token is not None and not 0 < token.expires_ms <= self._clock.now_ms()
+        return (
+            token is not None
+            and not 0 < token.expires_ms <= self._clock.now_ms()
+            and self.static_tokens.has_ancestors(tokens.refresh(principal).static_ids)
+        )
 
-    def static_names(self) -> list[str]:
-        """Return the names of this node's static tokens."""
-        return sorted(self._access_files.tokens.value.roles)
+    def has_ended(self, ceilings: RoleSets, parent: str = "") -> bool:
+        """Return whether a static ancestor of a stored credential has been removed."""
+        return not self.static_tokens.has_ancestors(read_static_ids(ceilings, parent))
+
+    def has_token_ended(self, token: PutToken) -> bool:
+        """Return whether a static ancestor of a token has been removed."""
+        tokens = self._view.tokens
+        root = tokens.find_root(token.parent) if token.parent in tokens.by_accessor else token
+        return self.has_ended(root.ceilings, root.parent)
 
     def clear_cache(self) -> None:
         """Clear the token cache. Call this whenever a token may have changed or been revoked."""

@@ -3,39 +3,36 @@
 from collections.abc import Callable
 
 from secure_store import explain
+from secure_store.core.access.lineage import RoleSets
 from secure_store.core.access.policy import PolicySet, Verb
 from secure_store.core.access.privilege_check import allow_any_key_below, exceeds_permissions
-from secure_store.core.access.tokens import Principal, RoleSets
+from secure_store.core.access.tokens import Principal
 from secure_store.core.replication.pair import PairState
-from secure_store.node.static_roles import StaticRoles
+from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.observability.explain import Explainer
 
 
 class Authorizer:
-    """The checker of permissions.
-
-    Attributes:
-        static_roles: The roles with which static tokens limit themselves and their descendants.
-    """
+    """The checker of permissions."""
 
     def __init__(
         self,
         state: PairState,
         view: StoreView,
-        static_roles: StaticRoles,
+        access_files: AccessFiles,
         explainer: Explainer,
         audit_key: Callable[[str], str],
     ) -> None:
         self._state = state
         self._view = view
-        self.static_roles = static_roles
+        self._static_tokens = access_files.tokens
         self._explainer = explainer
         self._audit_key = audit_key
 
     def role_sets(self, principal: Principal) -> RoleSets:
         """Return the sets of roles that must each allow a request of the principal."""
-        return self.static_roles.role_sets(self._view.tokens.refresh(principal))
+        return self._static_tokens.value.role_sets(self._view.tokens.refresh(principal))
 
     def allows(self, principal: Principal, verb: Verb, key: str, *, at_head: bool = False) -> bool:
         """Return whether the principal may perform `verb` on `key`.
@@ -47,7 +44,7 @@ class Authorizer:
         # After a restart, also honor a stricter policy that is not decided yet.
         if allowed and (at_head or self._state.has_unconfirmed_tail()):
             principal = self._view.head_tokens.refresh(principal)
-            role_sets = self.static_roles.role_sets(principal)
+            role_sets = self._static_tokens.value.role_sets(principal)
             return _grants(self._view.head_policies, role_sets, verb, key)
         return allowed
 

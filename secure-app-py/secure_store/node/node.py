@@ -24,11 +24,9 @@ from secure_store.core.keyspace.changes import (
     Change,
     PutPolicy,
     PutToken,
-    PutValue,
     RevokeToken,
 )
 from secure_store.core.keyspace.cluster_clock import ConservativeClock
-from secure_store.core.keyspace.internal_keys import REMOVED_TOKENS_KEY
 from secure_store.core.replication.effects import (
     Effects,
     PromotionResult,
@@ -45,6 +43,7 @@ from secure_store.node.audit_checkpoints import CheckpointExchange, derive_log_i
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.authenticator import Authenticator
 from secure_store.node.authorizer import Authorizer
+from secure_store.node.credential_upgrade import upgrade_credentials
 from secure_store.node.dashboard_feed import DashboardFeed
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
@@ -58,7 +57,6 @@ from secure_store.node.master_key_monitor import MasterKeyMonitor
 from secure_store.node.outcome import Outcome
 from secure_store.node.role_monitor import RoleMonitor
 from secure_store.node.routing import Routing
-from secure_store.node.static_roles import StaticRoles
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.database.database import Database
@@ -93,13 +91,6 @@ _HANDOVER_REASONS = (
     "the other node has closed the link: busy changing roles",
 )
 _ACCESS_CHANGES = (RevokeToken, PutToken, PutPolicy)  # A renewal or an adoption is a `PutToken`.
-
-
-def _affects_access(change: Change) -> bool:
-    """Return whether a change can alter the validity or the permissions of an existing token."""
-    if type(change) is PutValue:
-        return change.key == REMOVED_TOKENS_KEY
-    return type(change) in _ACCESS_CHANGES
 
 
 class RestoredState(NamedTuple):
@@ -150,7 +141,6 @@ class StoreNode:
         self.explainer = Explainer(log, lambda *_, **__: None)
         self._view_database = open_reader(row_index=database.row_index)
         self.view = view = StoreView(self._view_database, access_files.policies.value)
-        static_roles = StaticRoles(config, view, access_files.tokens.value)
         self._access_files = access_files
         # The contents of both files that the view, the token cache and the streams reflect.
         self._applied_files = access_files.tokens.value, access_files.policies.value
@@ -192,7 +182,7 @@ class StoreNode:
 
         self.authenticator = Authenticator(state, view, clock, access_files)
         self.authorizer = Authorizer(
-            state, view, static_roles, self.explainer, self.audit_access.audit_key
+            state, view, access_files, self.explainer, self.audit_access.audit_key
         )
         self.reader = KeyReader(state, view, clock, self.authorizer)
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
@@ -258,9 +248,9 @@ class StoreNode:
         """Audit the access files, and start the periodic work. The engine must be running."""
         self._file_audit.record_changes()
         self.rotation.start_reencryption()
-        replicate = partial(self.authorizer.static_roles.replicate, self.engine)
+        upgrade = partial(upgrade_credentials, self)
         self._tasks = [
-            start_restarting("static roles", replicate, self.disk.report_error),
+            start_restarting("credential upgrade", upgrade, self.disk.report_error),
             start_restarting("role check", self.role_monitor.run, self.disk.report_error),
             start_restarting("issuer keys", self.issuers.run, self.disk.report_error),
             start_restarting("master key check", self._master_key_monitor.run),
@@ -286,7 +276,6 @@ class StoreNode:
         """
         files = self._access_files
         files.poll(settle=settle)
-        self.authorizer.static_roles.update(files.tokens.value)
         contents = files.tokens.value, files.policies.value
         if any(map(operator.is_not, contents, self._applied_files, strict=False)):
             self.view.set_base_roles(files.policies.value)
@@ -380,7 +369,7 @@ class StoreNode:
         audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self.dashboard.on_decided(changes)
-        if any(map(_affects_access, changes)):
+        if any(type(change) in _ACCESS_CHANGES for change in changes):
             self._revalidate_tokens()
         return audit_seq
 

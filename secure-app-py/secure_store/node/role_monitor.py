@@ -126,7 +126,8 @@ class RoleMonitor:
                 await asyncio.sleep(0)
         now_ms = service.clock.now_ms()
         for count, token in enumerate(tuple(service.view.tokens.by_accessor.values()), 1):
-            if (principal := service.view.tokens.find(token.token_hash, now_ms)) is not None:
+            principal = service.view.tokens.find(token.token_hash, now_ms)
+            if principal is not None and not service.authenticator.has_token_ended(token):
                 yield principal.name, chain(*service.authorizer.role_sets(principal))
             if count % TOKEN_BATCH_SIZE == 0:
                 await asyncio.sleep(0)

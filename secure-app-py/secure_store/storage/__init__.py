@@ -10,7 +10,6 @@ writer/           committing to the database
 view.py           the in-memory view for reads and planning
 audit/            the audit log's files
 static_access.py  the tokens file and the policies file
-last_roles.py     the last roles of each static token
 integrity/        detecting and repairing damage
 backup.py         backups
 legacy/           old stored formats

@@ -6,8 +6,9 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import Config, ConfigError, suggest_private_mode
+from secure_store.core.access.lineage import FILE_PREFIX, compute_static_id
 from secure_store.core.access.policy import PolicyError, Rule, check_role_name, check_rules
-from secure_store.core.access.tokens import FILE_PREFIX, Principal, StaticTokens, plain_hash
+from secure_store.core.access.tokens import Principal, StaticTokens, plain_hash
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.formats.digests import digest_entries
@@ -42,7 +43,7 @@ class AccessFiles:
         self.tokens = Reloadable(
             "tokens",
             [config.tokens_file] if config.tokens_file else [],
-            lambda: StaticTokens(load_tokens(config).values()),
+            lambda: StaticTokens(load_tokens(config).values(), is_demo=config.demo_tokens),
         )
         self.policies = Reloadable(
             "policies",
@@ -116,7 +117,8 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         if digest in {plain_hash(token) for token in DEMO_TOKENS}:
             raise ConfigError(f"{label}: the demo tokens are public and cannot be used here")
         name = FILE_PREFIX + entry.name
-        tokens[digest] = Principal(name, entry.roles, static_names=(name,), static_digest=digest)
+        static_ids = (compute_static_id(name, digest),)
+        tokens[digest] = Principal(name, entry.roles, static_ids=static_ids, static_digest=digest)
     return tokens
 
 

@@ -167,26 +167,30 @@ def _token_of(request: RequestContext, principal: Principal) -> PutToken:
 
 
 def _find_by_secret(request: RequestContext, secret: str | None) -> PutToken | None:
-    """Return another valid token, if the caller may administer tokens."""
+    """Return another token, if the caller may administer tokens. It may have ended."""
     if not secret:
         raise ApiError(400, "missing token ID")
     access.require(request, "admin", "tokens")
-    principal = request.service.authenticator.authenticate(secret)
+    principal = request.service.authenticator.find(secret)
     return None if principal is None else _token_of(request, principal)
 
 
 def _find_by_accessor(request: RequestContext, accessor: str | None) -> PutToken | None:
-    """Return another valid token, if the caller may administer tokens."""
+    """Return another token, if the caller may administer tokens. It may have ended."""
     if not accessor:
         raise ApiError(400, "missing accessor")
     access.require(request, "admin", "tokens")
     token = request.service.view.tokens.by_accessor.get(accessor)
-    return token if token is not None and _is_valid(request, token) else None
+    return token if token is not None and _is_usable(request, token) else None
 
 
-def _is_valid(request: RequestContext, token: PutToken) -> bool:
-    service = request.service
-    return service.view.tokens.find(token.token_hash, service.clock.now_ms()) is not None
+def _is_usable(request: RequestContext, token: PutToken) -> bool:
+    return token.uses_left != 0 and not 0 < token.expires_ms <= request.service.clock.now_ms()
+
+
+def _has_ended(request: RequestContext, token: PutToken) -> bool:
+    """Return whether a token has ended. It must stay revocable, because a file can change again."""
+    return bool(token.accessor) and request.service.authenticator.has_token_ended(token)
 
 
 # --- Looking up
@@ -204,7 +208,7 @@ def lookup(request: RequestContext) -> Response:
     if not secret:
         return lookup_self(request)
     token = _find_by_secret(request, secret)
-    if token is None:
+    if token is None or _has_ended(request, token):
         return error_list(403, "bad token")
     return _describe(request, token, secret)
 
@@ -212,7 +216,7 @@ def lookup(request: RequestContext) -> Response:
 def lookup_accessor(request: RequestContext) -> Response:
     """Describe the token that has the accessor in the request body."""
     token = _find_by_accessor(request, read_body(request, _TokenBody).accessor)
-    if token is None:
+    if token is None or _has_ended(request, token):
         raise ApiError(400, "invalid accessor")
     return _describe(request, token, "")
 
@@ -221,11 +225,11 @@ def list_accessors(request: RequestContext) -> Response:
     """List the accessors of all valid tokens."""
     reject_unsupported_headers(request)
     access.require(request, "admin", "tokens")
-    time_ms = request.service.clock.now_ms()
+    tokens = request.service.view.tokens.by_accessor.values()
     accessors = [
         token.accessor
-        for token in request.service.view.tokens.by_accessor.values()
-        if token.uses_left and not 0 < token.expires_ms <= time_ms
+        for token in tokens
+        if _is_usable(request, token) and not _has_ended(request, token)
     ]
     if not accessors:
         raise not_found()
@@ -275,7 +279,7 @@ async def renew(request: RequestContext) -> Response:
     """Renew the token in the request body."""
     body = read_body(request, _TokenBody)
     token = _find_by_secret(request, body.token)
-    if token is None:
+    if token is None or _has_ended(request, token):
         raise ApiError(400, "token not found")
     return await _renew(request, token, body.token or "", body)
 
@@ -284,7 +288,7 @@ async def renew_accessor(request: RequestContext) -> Response:
     """Renew the token that has the accessor in the request body."""
     body = read_body(request, _TokenBody)
     token = _find_by_accessor(request, body.accessor)
-    if token is None:
+    if token is None or _has_ended(request, token):
         raise ApiError(400, "invalid accessor")
     return await _renew(request, token, "", body)
 

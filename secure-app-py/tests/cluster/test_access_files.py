@@ -114,7 +114,7 @@ async def test_unusable_files_keep_the_previous_contents(pair: Pair) -> None:
     await wait_for_verbs(pair, LEAD, READ_ONLY)
 
 
-async def test_current_or_last_roles_of_a_static_token_limit_all_descendants(pair: Pair) -> None:
+async def test_static_token_limits_and_ends_all_descendants(pair: Pair) -> None:
     child = await create_token(pair, LEAD)
     login = await log_in(pair, "created", creator=child, issuer=OPS)
     descendants = [
@@ -133,11 +133,12 @@ async def test_current_or_last_roles_of_a_static_token_limit_all_descendants(pai
     write_tokens(pair.root)
     await wait_for_verbs(pair, LEAD, None)
     for token in descendants:
-        await wait_for_verbs(pair, token, READ_ONLY)
+        await wait_for_verbs(pair, token, None)
     await pair.terminate_all()
+    write_tokens(pair.root, lead=(NEW, "admin"))
     await pair.start_all()
     for token in descendants:
-        await wait_for_verbs(pair, token, READ_ONLY)
+        await wait_for_verbs(pair, token, None)
     await wait_for_verbs(pair, unrelated, all_verbs)
     write_tokens(pair.root, lead=(LEAD, "admin"))
     for token in descendants:

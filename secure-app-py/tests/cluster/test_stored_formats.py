@@ -20,7 +20,6 @@ from secure_store.storage.data_dir import is_copy
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity.commit_marker import read_marker
 from secure_store.storage.keyring import open_keyring
-from secure_store.storage.last_roles import LastRoles
 from secure_store.storage.legacy.response_cleanup import ResponseCleanup
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.peers.clock_file import load_clock_record
@@ -164,17 +163,15 @@ async def test_clock_and_approle_with_a_static_creator_are_readable(tmp_path: Pa
 
 
 @pytest.mark.full
-async def test_last_roles_of_a_removed_static_token_are_readable(tmp_path: Path) -> None:
+async def test_child_of_a_static_token_that_was_removed_earlier_has_ended(tmp_path: Path) -> None:
     unpack("seventh.tar.xz", tmp_path)
-    directory = tmp_path / "data" / "nodeA"
-    assert LastRoles(directory).by_name == {"file:ops": ("admin",), "file:lead": ("user",)}
-    (directory / "static_roles.json").unlink()  # Only the replicated copy remains.
     (ops,) = json.loads((tmp_path / "tokens.json").read_text())
     headers = {"Authorization": f"Bearer {ops['token']}"}
     child = {"Authorization": "Bearer " + (tmp_path / "token.txt").read_text()}
     cluster = make_pair(tmp_path, "--tokens_file=tokens.json", headers=headers)
-    async with cluster, cluster.client(1, child) as replica:
-        assert (await http_get(replica, "/capabilities?key=k")).json["verbs"] == ["read", "list"]
+    async with cluster, cluster.client(1, child) as client, cluster.client(1) as admin:
+        assert (await http_get(client, "/whoami")).status == 401
+        assert [row["ended"] for row in (await http_get(admin, "/tokens")).json["tokens"]] == [True]
 
 
 @pytest.mark.full

@@ -173,7 +173,7 @@ async def test_policy_changes_return_and_log_their_warnings(pair: SimulatedPair)
         remedy = json.loads(leak.partition("add the rule ")[2])
         assert not (await store.put_policy("dev", [*LEAKY_RULES, remedy])).warnings
         for key, status in (("app/prod/db", 403), ("app/test/db", 200)):
-            for path, body in (("/set", {"key": key, "value": 1}), ("/destroy", {"key": key})):
+            for path, body in (("/set", {"key": key, "value": 1}), ("/delete", {"key": key})):
                 reply = await pair.request(pair.a, "POST", path, body, token="app")
                 assert reply.status == status
         assert not (await store.put_policy("user", [])).warnings

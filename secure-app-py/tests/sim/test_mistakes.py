@@ -390,7 +390,7 @@ async def test_changing_inode_numbers_raise_no_alarm(pair: SimulatedPair) -> Non
 async def test_damage_that_a_background_task_finds_is_repaired(pair: SimulatedPair) -> None:
     pair.expected_errors.append("store.db is damaged")
     error = sqlite_error(sqlite3.SQLITE_CORRUPT)
-    with mock.patch("secure_store.node.static_roles.read_removed_tokens", side_effect=error):
+    with mock.patch.object(pair.a.node.view, "due", side_effect=error):
         await pair.until(lambda: pair.a.has_logged("store.db is damaged"), 5)
     await pair.until(lambda: pair.a.has_logged("repaired"), 5)
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import aiohttp
 
-from secure_store.node.static_roles import read_removed_tokens
 from store_support.access_model import (
     VERBS,
     Caller,
@@ -159,18 +158,7 @@ class Comparison:
         if isinstance(caller, Token) and self.model.is_valid(caller):
             caller.uses_left -= 1
 
-    async def _wait_for_replicated_roles(self) -> None:
-        self.model.replicate_roles(self.files[self.primary])
-
-        def has_roles(node: int) -> bool:
-            _, stored = read_removed_tokens(self.pair.nodes[node].node.view)
-            actual = {name.removeprefix("file:"): set(map(Roles, stored[name])) for name in stored}
-            return actual == self.model.removed_roles
-
-        await self.pair.until(lambda: all(map(has_roles, NODES)))
-
     async def _check_tokens(self, callers: list[Caller]) -> None:
-        await self._wait_for_replicated_roles()
         await asyncio.gather(*map(self._check_token, dict.fromkeys(callers)))
 
     async def _check_token(self, caller: Caller) -> None:
@@ -189,7 +177,6 @@ class Comparison:
 
     async def _check_watches(self) -> None:
         """Write the watched keys. An event that is not expected fails the next comparison."""
-        await self._wait_for_replicated_roles()
         ops = [{"op": "set", "key": key, "value": 1} for key in WATCHED_KEYS]
         await self._send_as_observer("/txn", {"ops": ops})
         for watch in list(self.watches):
@@ -300,8 +287,8 @@ class Comparison:
         statics = [token for token in model.files.tokens if token != OBSERVER]
         caller = self.random.choice([*statics, self._random_caller()])
         name = self.random.choice([n for n in STATIC_NAMES if n != getattr(caller, "name", "")])
-        if not all(model.current_roles(frozenset([name]))):
-            return  # A suspended token cannot be adopted, whatever the caller's permissions.
+        if model.files.find_token(name) is None:
+            return  # A removed token cannot be adopted, whatever the caller's permissions.
         is_allowed, body = model.may_adopt(caller, name), {"accessor": f"file:{name}"}
         if await self._attempt(caller, is_allowed, "POST", "/tokens/adopt", body):
             permissions = self._permissions()
@@ -337,6 +324,9 @@ class Comparison:
             await self.put_approle()
             return
         caller, approle = self._random_caller(), self.random.choice(list(model.approles.values()))
+        if model.has_ended(approle.origin):
+            await self.put_approle()
+            return
         ttl_ms, uses = self._random_limits()[0], self.random.choice((inf, 1, 2, 3))
         is_allowed = model.may_manage(caller, approle.name, approle.roles)
         path, body = f"/approles/{approle.name}/secret-ids", _finite(ttl_ms=ttl_ms, uses=uses)
@@ -346,7 +336,7 @@ class Comparison:
             self.credentials[secret_id] = created
 
     async def destroy_secret_id(self) -> None:
-        if secret_ids := list(filter(self.model.may_log_in, self.model.secret_ids)):
+        if secret_ids := list(filter(self.model.is_stored, self.model.secret_ids)):
             caller, secret_id = self._random_caller(), self.random.choice(secret_ids)
             key = f"approles/{secret_id.approle.name}"
             is_allowed = self.model.allows(caller, "admin", key)
@@ -390,7 +380,6 @@ class Comparison:
 
     def _write_files(self, node: int) -> None:
         files, host = self.files[node], self.pair.nodes[node]
-        files.load()
         tokens = [
             {
                 "name": token.name,

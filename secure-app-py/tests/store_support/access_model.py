@@ -10,9 +10,10 @@ set of roles, whose rules are looked up at the time of the request. A token's li
 * The roles that each of its creators had when it created the next credential. The creators of a
   login are the last token that wrote the AppRole, and the token that issued the secret ID. Those of
   a JWT login are the last writers of the mount's configuration and of the JWT role.
-* The current roles of its static ancestors, while those are in the node's tokens file.
-* The last roles of its other static ancestors: those that the node loaded, and those that a primary
-  has replicated.
+* The current roles of its static ancestors.
+
+A credential is valid only while all of its static ancestors are in the node's tokens file, each
+with the same name and secret.
 
 A route may return a stored value only if `Model.discloses` allows that.
 
@@ -68,22 +69,22 @@ def decide(rules: list[Rule], verb: str, key: str) -> bool | None:
 
 
 @dataclass(frozen=True)
-class Origin:
-    """The roles of a credential's creators, and the names of its static ancestors."""
-
-    role_sets: frozenset[Roles] = frozenset()
-    static_names: frozenset[str] = frozenset()
-
-    def __or__(self, other: Origin) -> Origin:
-        return Origin(self.role_sets | other.role_sets, self.static_names | other.static_names)
-
-
-@dataclass(frozen=True)
 class StaticToken:
-    """An entry of a tokens file, apart from its roles. A name can get a new secret."""
+    """An entry of a tokens file, apart from its roles. With a new secret, it is another token."""
 
     name: str
     secret: str
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The roles of a credential's creators, and its static ancestors."""
+
+    role_sets: frozenset[Roles] = frozenset()
+    ancestors: frozenset[StaticToken] = frozenset()
+
+    def __or__(self, other: Origin) -> Origin:
+        return Origin(self.role_sets | other.role_sets, self.ancestors | other.ancestors)
 
 
 @dataclass(eq=False)
@@ -173,25 +174,19 @@ class Files:
 
     tokens: dict[StaticToken, Roles] = field(default_factory=dict)
     policies: dict[str, list[Rule]] = field(default_factory=dict)
-    last_roles: dict[str, Roles] = field(default_factory=dict)  # Includes the removed names.
 
-    def load(self) -> None:
-        """Remember the roles in the tokens file."""
-        self.last_roles |= {token.name: roles for token, roles in self.tokens.items()}
-
-    def has_token(self, name: str) -> bool:
-        """Return whether a name is in the tokens file."""
-        return any(token.name == name for token in self.tokens)
+    def find_token(self, name: str) -> StaticToken | None:
+        """Return the token that has a name in the tokens file."""
+        return next((token for token in self.tokens if token.name == name), None)
 
 
 @dataclass
 class Model:
-    """The state of a pair. A restart does not change it, and a failover only replicates roles.
+    """The state of a pair. Neither a restart nor a failover changes it.
 
     Attributes:
         keys: One key of each class that the patterns in use can distinguish.
         files: The files of the node that handles the request.
-        removed_roles: The replicated last roles of removed static tokens, by name.
     """
 
     keys: list[str]
@@ -202,7 +197,6 @@ class Model:
     approles: dict[str, AppRole] = field(default_factory=dict)
     secret_ids: list[SecretId] = field(default_factory=list)
     mounts: dict[str, Mount] = field(default_factory=dict)
-    removed_roles: dict[str, set[Roles]] = field(default_factory=dict)
     versions: list[Version] = field(default_factory=list)
 
     # Values
@@ -239,10 +233,16 @@ class Model:
 
     # Authentication
 
+    def has_ended(self, origin: Origin) -> bool:
+        """Return whether a static ancestor is missing from the tokens file."""
+        return not origin.ancestors <= self.files.tokens.keys()
+
     def is_valid(self, caller: Caller) -> bool:
-        """Return whether a token is accepted. Removing a static token revokes no other."""
+        """Return whether a token is accepted."""
         if isinstance(caller, StaticToken):
             return caller in self.files.tokens
+        if self.has_ended(caller.origin):
+            return False
         if caller.is_revoked or self.now_ms >= caller.expires_ms or not caller.uses_left:
             return False
         return not isinstance(caller.parent, Token) or self.is_valid(caller.parent)
@@ -264,33 +264,21 @@ class Model:
         """Return what a credential inherits from the token that creates it."""
         own = Origin(frozenset([self.roles(caller)]))
         if isinstance(caller, StaticToken):
-            return own | Origin(static_names=frozenset([caller.name]))
+            return own | Origin(ancestors=frozenset([caller]))
         inherited = (
             self.inheritance(caller.parent) if isinstance(caller.parent, Token) else Origin()
         )
         return own | caller.origin | inherited
 
-    def current_roles(self, names: frozenset[str]) -> frozenset[Roles]:
-        """Return the roles of some static tokens. A removed one keeps its last roles."""
-        role_sets = {roles for name, roles in self.files.last_roles.items() if name in names}
-        for name in names:
-            if not self.files.has_token(name):
-                role_sets |= self.removed_roles.get(name, set())
-        return frozenset(role_sets)
-
-    def replicate_roles(self, primary: Files) -> None:
-        """Add the last roles of the primary's removed tokens, and drop its current tokens."""
-        for name, roles in primary.last_roles.items():
-            if primary.has_token(name):
-                self.removed_roles.pop(name, None)
-            else:
-                self.removed_roles.setdefault(name, set()).add(roles)
+    def current_roles(self, tokens: frozenset[StaticToken]) -> frozenset[Roles]:
+        """Return the roles of some static tokens. A removed one has none."""
+        return frozenset(self.files.tokens.get(token, Roles()) for token in tokens)
 
     def limits(self, caller: Caller) -> list[list[Rule]]:
         """Return the rules of each set of roles that must allow a request."""
         inheritance = self.inheritance(caller)
         return list(
-            map(self.rules, inheritance.role_sets | self.current_roles(inheritance.static_names))
+            map(self.rules, inheritance.role_sets | self.current_roles(inheritance.ancestors))
         )
 
     def allows(self, caller: Caller, verb: str, key: str) -> bool:
@@ -358,10 +346,15 @@ class Model:
         approle.exists = False
         self.revoke_children(approle)
 
-    def may_log_in(self, secret_id: SecretId) -> bool:
-        """Return whether a secret ID is accepted."""
+    def is_stored(self, secret_id: SecretId) -> bool:
+        """Return whether a secret ID still exists. It may have ended."""
         is_live = secret_id.uses_left > 0 and self.now_ms < secret_id.expires_ms
         return is_live and secret_id.approle.exists
+
+    def may_log_in(self, secret_id: SecretId) -> bool:
+        """Return whether a secret ID is accepted."""
+        origin = secret_id.approle.origin | secret_id.origin
+        return self.is_stored(secret_id) and not self.has_ended(origin)
 
     def log_in(self, secret_id: SecretId, ttl_ms: int) -> Token:
         """Create a token that both the AppRole's creator and the secret ID's issuer limit."""
@@ -416,7 +409,8 @@ class Model:
     def may_log_in_with_jwt(self, mount: Mount, name: str, signing_key: str, subject: str) -> bool:
         """Return whether a JWT role accepts a JWT that is valid in all other respects."""
         is_bound = name in mount.jwt_roles and mount.jwt_roles[name].subject == subject
-        return is_bound and mount.trusted_key == signing_key
+        is_trusted = is_bound and mount.trusted_key == signing_key
+        return is_trusted and not self.has_ended(mount.origin | mount.jwt_roles[name].origin)
 
     def log_in_with_jwt(self, mount: Mount, name: str, ttl_ms: int) -> Token:
         """Create a token that the writers of both the configuration and the JWT role limit."""
@@ -432,11 +426,12 @@ class Model:
         credentials = [
             *(token for token in self.tokens if not token.is_revoked),
             *self.approles.values(),
-            *filter(self.may_log_in, self.secret_ids),
+            *filter(self.is_stored, self.secret_ids),
             *self.mounts.values(),
             *(each for mount in self.mounts.values() for each in mount.jwt_roles.values()),
         ]
-        return [each for each in credentials if name in each.origin.static_names]
+        token = self.files.find_token(name)
+        return [each for each in credentials if token in each.origin.ancestors]
 
     def may_adopt(self, caller: Caller, name: str) -> bool:
         """Return whether a token may adopt. It must be static, and able to create everything."""
@@ -459,11 +454,9 @@ class Model:
 
     def adopt(self, caller: StaticToken, name: str) -> None:
         """Replace a static ancestor. Its current roles remain a limit, so nothing is gained."""
-        old = frozenset([name])
+        old = frozenset([self.files.find_token(name)])
         for each in self.adoptable(name):
             role_sets = each.origin.role_sets | self.current_roles(old)
-            each.origin = Origin(role_sets, each.origin.static_names - old) | self.inheritance(
-                caller
-            )
+            each.origin = Origin(role_sets, each.origin.ancestors - old) | self.inheritance(caller)
             if isinstance(each, Token) and each.parent == name:
                 each.parent = caller.name

@@ -8,7 +8,6 @@ remedy in the manual. Finally, the node that was damaged must serve every secret
 
 import asyncio
 import itertools
-import shutil
 from enum import Enum
 from pathlib import Path
 from random import Random
@@ -29,7 +28,6 @@ NODE_FILES = (
     "keyring.json",
     "identity.json",
     "clock.json",
-    "static_roles.json",
     "audit/audit.log",
     "audit/anchors",
 )
@@ -210,8 +208,6 @@ class MatrixRun:
             self.path.rmdir()
         if case.file in ("identity.json", "audit/audit.log"):
             self.path.unlink(missing_ok=True)
-        elif case.file == "static_roles.json" and not self.is_single:
-            shutil.copy(self.pair.other(victim).directory / case.file, self.path)
         elif case.file == "keyring.json" and case.target is Target.REPLICA:
             victim.erase()
             self.pair.remove_anchors(self.pair.a)

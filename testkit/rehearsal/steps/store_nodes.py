@@ -147,7 +147,6 @@ async def repair_small_files(production: Production, rng: Random) -> None:
     await store.run(f"cp {node.data_dir}/keyring.json saved.json")
     remedies = {
         "keyring.json": f"mv saved.json {node.data_dir}/keyring.json",
-        "static_roles.json": f"cp {peer.data_dir}/static_roles.json {node.data_dir}",
         "identity.json": f"mv {node.data_dir}/identity.json damaged.json",
     }
     for name, remedy in remedies.items():

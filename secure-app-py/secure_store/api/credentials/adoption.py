@@ -24,7 +24,7 @@ from secure_store.api.pipeline.request import RequestContext, Response, json_res
 from secure_store.api.reference.responses import TokensAdopted
 from secure_store.api.schemas import AdoptBody, read_json
 from secure_store.api.service import Service
-from secure_store.core.access.tokens import FILE_PREFIX, Adoption, Principal, role_names
+from secure_store.core.access.lineage import FILE_PREFIX, Adoption, role_names
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import AdoptOp, CheckOp, DestroyOp, Op, SetOp
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -34,7 +34,7 @@ BATCH_SIZE = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class _AffectedEntry:
+class AffectedEntry:
     """An AppRole with its secret IDs, a JWT role or a JWT mount, which the adoption changes."""
 
     permission_key: str  # The key on which the caller needs `admin`.
@@ -58,15 +58,23 @@ async def adopt_tokens(context: RequestContext) -> Response:
 
     async def attempt() -> Response:
         service.reload_access_files(settle=False)
-        # The caller's roles, and the current or last roles of the other static token.
-        bounds = service.authorizer.role_sets(Principal("", principal.roles, static_names=(name,)))
+        static_tokens = service.authenticator.static_tokens
+        if name not in static_tokens.ids:
+            detail = (
+                f"{name} is not in this node's tokens file, so its descendants have ended. Check "
+                "the name, or put the same entry back, adopt them, and then remove it"
+            )
+            raise ApiError(409, "Token is removed", detail=detail)
+        bounds = principal.roles, static_tokens.roles[name]
         if not all(bounds):
             detail = (
                 f"{name} has no roles, so the adopted credentials would never have a permission. "
                 "Give it its roles again first"
             )
             raise ApiError(409, "Token is suspended", detail=detail)
-        adoption = Adoption(name, principal.name, bounds)
+        # The descendants of an earlier token with this name have another ID, and stay ended.
+        successors = dict.fromkeys((name, static_tokens.ids[name]), principal.static_ids[0])
+        adoption = Adoption(lambda each: successors.get(each, each), bounds)
         entries, tokens = list(_find_entries(service, adoption)), _find_tokens(service, adoption)
         _authorize(context, entries, tokens)
         ops: list[Op] = []
@@ -97,11 +105,20 @@ def _find_tokens(service: Service, adoption: Adoption) -> list[PutToken]:
     return [token for token in tokens if adoption.applies_to_token(token)]
 
 
-def _find_entries(service: Service, adoption: Adoption) -> Iterator[_AffectedEntry]:
-    yield from _find_approles(service, adoption)
-    for mount, version in jwt_registry.all_mounts(service):
+def _find_entries(service: Service, adoption: Adoption) -> Iterator[AffectedEntry]:
+    for name in approle_registry.all_names(service):
+        if (entry := find_approle(service, adoption, name)) is not None:
+            yield entry
+    for path in jwt_registry.mount_paths(service):
+        yield from find_jwt_entries(service, adoption, path)
+
+
+def find_jwt_entries(service: Service, adoption: Adoption, path: str) -> Iterator[AffectedEntry]:
+    """Yield the mount at `path` and each of its JWT roles, if the adoption changes them."""
+    if (stored := jwt_registry.find_mount(service, path)) is not None:
+        mount, version = stored
         if adoption.applies_to(mount.ceilings):
-            yield _AffectedEntry(
+            yield AffectedEntry(
                 jwt_registry.config_path(mount.path),
                 jwt_registry.granted_role_sets(service, mount),
                 [mount.ceilings],
@@ -109,7 +126,7 @@ def _find_entries(service: Service, adoption: Adoption) -> Iterator[_AffectedEnt
             )
         for name, role, role_version in jwt_registry.all_roles(service, mount):
             if adoption.applies_to(role.ceilings):
-                yield _AffectedEntry(
+                yield AffectedEntry(
                     jwt_registry.role_path(mount.path, name),
                     {role.settings.roles},
                     [role.ceilings],
@@ -117,26 +134,29 @@ def _find_entries(service: Service, adoption: Adoption) -> Iterator[_AffectedEnt
                 )
 
 
-def _find_approles(service: Service, adoption: Adoption) -> Iterator[_AffectedEntry]:
-    for name in approle_registry.all_names(service):
-        approle, version = approle_registry.require(service, name)
-        secret_ids = [
-            stored
-            for stored in approle_registry.list_secret_ids(service, approle)
-            if adoption.applies_to(stored.secret_id.ceilings)
-        ]
-        if secret_ids or adoption.applies_to(approle.ceilings):
-            yield _AffectedEntry(
-                f"approles/{name}",
-                {approle.settings.roles},
-                [approle.ceilings, *(stored.secret_id.ceilings for stored in secret_ids)],
-                _approle_ops(approle, version, secret_ids, adoption),
-                is_approle=True,
-            )
+def find_approle(service: Service, adoption: Adoption, name: str) -> AffectedEntry | None:
+    """Return an AppRole if the adoption changes it or one of its secret IDs."""
+    approle, version = approle_registry.find(service, name) or (None, 0)
+    if approle is None:
+        return None
+    secret_ids = [
+        stored
+        for stored in approle_registry.list_secret_ids(service, approle)
+        if adoption.applies_to(stored.secret_id.ceilings)
+    ]
+    if not (secret_ids or adoption.applies_to(approle.ceilings)):
+        return None
+    return AffectedEntry(
+        f"approles/{name}",
+        {approle.settings.roles},
+        [approle.ceilings, *(stored.secret_id.ceilings for stored in secret_ids)],
+        _approle_ops(approle, version, secret_ids, adoption),
+        is_approle=True,
+    )
 
 
 def _find_limits(
-    adoption: Adoption, entries: list[_AffectedEntry], tokens: list[PutToken]
+    adoption: Adoption, entries: list[AffectedEntry], tokens: list[PutToken]
 ) -> list[str]:
     """Return the roles that limit any of these credentials after the adoption."""
     inherited = {token.ceilings for token in tokens}.union(*(each.inherited for each in entries))
@@ -144,7 +164,7 @@ def _find_limits(
 
 
 def _authorize(
-    context: RequestContext, entries: list[_AffectedEntry], tokens: list[PutToken]
+    context: RequestContext, entries: list[AffectedEntry], tokens: list[PutToken]
 ) -> None:
     """Raise a 403 unless the caller could have created all of these credentials."""
     for entry in entries:

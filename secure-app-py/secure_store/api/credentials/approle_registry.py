@@ -8,11 +8,12 @@ Role IDs and secret IDs appear in key names only as keyed hashes.
 
 Both the creator of an AppRole and the issuer of a secret ID leave their roles behind as *ceilings*.
 A token from a login is limited by all of them, even if policies change later. It is also limited
-by the current roles of the static tokens that the creator and the issuer descend from.
+by the current roles of the static tokens that the creator and the issuer descend from, and
+ends when one of those is removed.
 
-An AppRole outlives the token that created it, since administrators' tokens expire. It therefore
-needs a permission of its own rather than `admin` on `tokens`. A login consumes a use of the secret
-ID and creates the token in one record.
+An AppRole outlives the stored token that created it, since administrators' tokens expire. It
+therefore needs a permission of its own rather than `admin` on `tokens`. A login consumes a use of
+the secret ID and creates the token in one record.
 """
 
 import secrets
@@ -23,6 +24,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from secure_store.api.credentials.login_methods import (
+    ENDED,
     TokenSettings,
     entry_names,
     read_entry,
@@ -34,9 +36,10 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, encode_json
 from secure_store.api.schemas import validate
 from secure_store.api.service import Service
+from secure_store.core.access.lineage import role_names
 from secure_store.core.access.policy import check_role_name
 from secure_store.core.access.token_quotas import APPROLE_PREFIX
-from secure_store.core.access.tokens import inherited_principal, role_names
+from secure_store.core.access.tokens import inherited_principal
 from secure_store.core.keyspace.internal_keys import (
     APPROLES_PREFIX,
     ROLE_IDS_PREFIX,
@@ -331,6 +334,9 @@ async def create_secret_id(
 
     async def attempt() -> IssuedSecretId:
         approle, version = require(service, name)
+        if service.authenticator.has_ended(approle.ceilings):
+            detail = f"{ENDED}. Write the AppRole again first"
+            raise ApiError(409, "AppRole has ended", detail=detail)
         settings, created_ms = approle.settings, service.clock.now_ms()
         ttl_ms = _within_limit(spec.ttl_ms, settings.secret_id_ttl_ms, "ttl")
         secret_id = SecretId(

@@ -383,7 +383,7 @@ ROUTES = (
         "Issue a secret ID",
         body=SecretIdBody,
         response=SecretIdCreated,
-        error_statuses=(404, 507),
+        error_statuses=(404, 409, 507),
         headers=("X-Replication",),
         is_write=True,
     ),

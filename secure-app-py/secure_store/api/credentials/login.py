@@ -7,7 +7,7 @@ import time
 import msgspec
 
 from secure_store.api.credentials import approle_registry, token_lifecycle
-from secure_store.api.credentials.login_methods import retry_on_conflict
+from secure_store.api.credentials.login_methods import ENDED, retry_on_conflict
 from secure_store.api.credentials.token_lifecycle import IssuedToken
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
@@ -46,6 +46,9 @@ async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedTo
         if stored is None:
             raise _count_failure(context, client, "unknown, expired or used-up secret ID")
         secret_id = stored.secret_id
+        for kind, ceilings in ("AppRole", approle.ceilings), ("secret ID", secret_id.ceilings):
+            if service.authenticator.has_ended(ceilings):
+                raise _count_failure(context, client, f"the {kind} has ended: {ENDED}")
         # Both operations fail if the secret ID is destroyed before the token is stored.
         use: Op = CheckOp(stored.key, stored.version)
         if secret_id.max_uses:

@@ -14,6 +14,7 @@ from secure_store.core.access.policy import check_role_name
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 DEFAULT_TTL_MS = 32 * 86_400_000  # Vault's default for both the TTL and the maximum TTL.
+ENDED = "a static token from which it descends has been removed"
 
 
 class TokenSettings(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,7 +17,7 @@ async def describe_validity(context: RequestContext, name: str) -> list[str]:
     """Return a warning for each node that accepts the static token, or cannot be checked."""
     service = context.service
     names_by_node: dict[str, list[str] | None] = {
-        service.node_id: service.authenticator.static_names()
+        service.node_id: list(service.authenticator.static_tokens.roles)
     }
     if peer_id := service.routing.peer_id:
         names_by_node[peer_id] = await _fetch_peer_names(context)

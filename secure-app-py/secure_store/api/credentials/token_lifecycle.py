@@ -20,8 +20,9 @@ from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate
+from secure_store.core.access.lineage import with_static_ids
 from secure_store.core.access.policy import Effect, check_role_name, find_deciding_rule
-from secure_store.core.access.tokens import TOKEN_PREFIX, with_static_names
+from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
@@ -30,8 +31,7 @@ from secure_store.vendor.nodekit.observability.request_log import log_limit
 type Ceilings = tuple[tuple[str, ...], ...]
 
 MAX_CEILINGS = 8  # Limit on the distinct role sets among a token's ancestors.
-# The longest life of a token that an ordinary, never-expiring token creates. It bounds how long the
-# children of a leaked static token survive that token's removal from the tokens file.
+# The longest life of a token that an ordinary, never-expiring token creates.
 MAX_UNPRIVILEGED_TTL_MS = 24 * 3_600_000
 
 
@@ -87,7 +87,7 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
 
 def login_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
     """Return the ceilings that the caller leaves on the logins that it enables, or raise a 403."""
-    return with_static_names(delegated_ceilings(context, roles), context.principal.static_names)
+    return with_static_ids(delegated_ceilings(context, roles), context.principal.static_ids)
 
 
 def may_create_children(context: RequestContext) -> bool:
@@ -116,6 +116,8 @@ async def create_child(context: RequestContext, spec: TokenSpec) -> IssuedToken:
             max_ttl_ms = min(spec.max_ttl_ms or MAX_UNPRIVILEGED_TTL_MS, MAX_UNPRIVILEGED_TTL_MS)
             spec = replace(spec, max_ttl_ms=max_ttl_ms)
     ceilings = delegated_ceilings(context, spec.roles)
+    if principal.static_digest:
+        ceilings = with_static_ids(ceilings, principal.static_ids, parent)
     try:
         return await issue(context, spec, parent=parent, ceilings=ceilings, quota_owner=quota_owner)
     except OperationFailedError:  # The caller's token was revoked in the meantime.

@@ -31,8 +31,9 @@ from secure_store.api.schemas import (
     validate_key,
 )
 from secure_store.api.service import Service
+from secure_store.core.access.lineage import FILE_PREFIX, role_names
 from secure_store.core.access.policy import VERBS, Effect
-from secure_store.core.access.tokens import FILE_PREFIX, TOKEN_PREFIX, role_names
+from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -100,7 +101,7 @@ async def _list_token_page(
         await asyncio.sleep(0)
     next_accessor = page[limit - 1].accessor if len(page) > limit else None
     rows = [_describe_token(service, token) for token in page[:limit]]
-    static = service.authenticator.static_names()
+    static = sorted(service.authenticator.static_tokens.roles)
     return json_response(
         {"tokens": rows, "total": len(tokens), "next": next_accessor, "static": static}
     )
@@ -119,6 +120,7 @@ def _describe_token(service: Service, token: PutToken) -> dict[str, object]:
         "uses_left": None if token.uses_left < 0 else token.uses_left,
         "parent": token.parent or None,
         "limited_by": role_names(ceilings),
+        "ended": service.authenticator.has_token_ended(token),
     }
 
 

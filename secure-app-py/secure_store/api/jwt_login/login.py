@@ -11,6 +11,7 @@ from functools import partial
 import msgspec
 
 from secure_store.api.credentials import token_lifecycle
+from secure_store.api.credentials.login_methods import ENDED
 from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
 from secure_store.api.jwt_login import registry, verifier
 from secure_store.api.jwt_login.entries import Mount, RoleSettings
@@ -74,6 +75,9 @@ async def _attempt(context: RequestContext, path: str, role_name: str, jwt: str)
     context.key = registry.role_path(path, role_name)
     issuer = config.bound_issuer or mount.key_set.issuer
     claims = verifier.check_claims(signed, issuer, role.settings)
+    for key, ceilings in (registry.config_path(path), mount.ceilings), (context.key, role.ceilings):
+        if context.service.authenticator.has_ended(ceilings):
+            raise JwtRejectedError(f"{key} has ended, and must be written again: {ENDED}")
     spec = _token_spec(mount, role_name, role.settings, claims)
     owner = mount.principal_name(role_name)
     context.principal = Principal(owner, spec.roles, token_name=subject_field)

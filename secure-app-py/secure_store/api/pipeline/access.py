@@ -114,10 +114,11 @@ async def consume_token_use(context: RequestContext) -> None:
 
 def require(context: RequestContext, verb: Verb, key: str) -> None:
     """Raise a 403 unless the principal may perform `verb` on `key`."""
-    if not context.service.authorizer.allows(context.principal, verb, key):
-        context.service.authorizer.log_denied(context.principal, verb, key)
+    authorizer, principal = context.service.authorizer, context.principal
+    if not authorizer.allows(principal, verb, key):
+        authorizer.log_denied(principal, verb, key)
         error = forbidden_error()
-        if verb == "destroy":  # The request need not name this verb, as when it lowers a limit.
+        if verb == "destroy" and authorizer.allows(principal, "delete", key):
             error.details["detail"] = DESTROY_REQUIRED
         raise error
     context.permissions.append((verb, key))

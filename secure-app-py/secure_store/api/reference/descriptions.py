@@ -99,8 +99,9 @@ OPERATIONS = {
     ),
     "adopt_tokens": (
         "Makes the caller the ancestor of the tokens, AppRoles and secret IDs that descend from "
-        "another static token. The caller must be a static token, and must be allowed to create "
-        "each of them. Repeat the request while `more` is true."
+        "another static token, which must still be in the tokens file. The caller must be a static "
+        "token, and must be allowed to create each of them. Repeat the request while `more` is "
+        "true."
     ),
     "create_child_token": (
         "Creates a token with at most the caller's permissions and lifetime. Any token without a "

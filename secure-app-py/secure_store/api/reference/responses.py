@@ -216,6 +216,8 @@ class TokenInfo(_StrictResponse, frozen=True):
             AppRole or a JWT role. Example: "file:ops"
         limited_by: The roles of its creators and adopters, which permanently limit the token.
             Example: ["admin"]
+        ended: Whether the token is rejected because this node's tokens file lacks one of its static
+            ancestors.
     """
 
     accessor: str
@@ -226,6 +228,7 @@ class TokenInfo(_StrictResponse, frozen=True):
     uses_left: Count | None
     parent: str | None
     limited_by: list[str]
+    ended: bool
 
 
 class Tokens(_StrictResponse, frozen=True):

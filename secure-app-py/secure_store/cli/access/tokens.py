@@ -188,7 +188,8 @@ def capabilities(connection: ConnectionOptions, key: str) -> int:
 def list_tokens(connection: ConnectionOptions, as_json: bool) -> None:
     """List tokens by accessor, without their secrets.
 
-    A token stays in the list for an hour after it has expired.
+    A token stays in the list for an hour after it has expired. A token whose static ancestor has
+    been removed from the tokens file is shown as "ended", until it expires or is revoked.
     """
     tokens = run_admin_request(connection, lambda client: client.tokens())
     if as_json:
@@ -200,7 +201,7 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> None:
         (
             token["accessor"],
             ",".join(token["roles"]),
-            format_time(token["expires_ms"]),
+            "ended" if token.get("ended") else format_time(token["expires_ms"]),
             "" if token["uses_left"] is None else str(token["uses_left"]),
             token["parent"] or "",
             token["name"],
@@ -249,8 +250,9 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
 def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     """Adopt the descendants of the static token NAME.
 
-    Your own token must be in the tokens file. It becomes the ancestor of the tokens, AppRoles,
-    secret IDs, JWT roles and mounts that descend from NAME. The exit codes are those of `revoke`.
+    Both your own token and NAME must be in the tokens file. Your token becomes the ancestor of the
+    tokens, AppRoles, secret IDs, JWT roles and mounts that descend from NAME, so they survive its
+    removal. The exit codes are those of `revoke`.
 
     Your token needs `admin` on `tokens` and on each affected AppRole, JWT role and configuration.
     It also needs every permission that the adopted roles grant.
@@ -265,7 +267,7 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     """
     result = run_admin_request(connection, lambda client: client.adopt_tokens(name))
     if not (result.tokens or result.approles or result.jwt_entries):
-        warn(f"{process.program}: warning: nothing descends from {name}, or it is misspelled")
+        warn(f"{process.program}: warning: nothing descends from {name}")
     message = f"adopted {result.tokens} tokens and {result.approles} AppRoles from {name}"
     if result.jwt_entries:
         message += f", and {result.jwt_entries} JWT roles and mounts"
@@ -304,10 +306,9 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
     neither grants nor denies anything. At startup and after a change, a node logs each such role
     that a credential has or is limited by. If the tokens file names one, /readyz has a warning too.
 
-    Removing a token from the file does not revoke its descendants. Its last roles keep limiting
-    them, also across restarts and failovers. If the nodes last loaded different roles, both sets
-    can apply. A restore can lose that limit, unless the token is still in the file. To change the
-    limit, add a token with the same name again, which takes over the old one's descendants.
+    Removing a token from the file ends all of its descendants, and so does changing its name or its
+    secret. To keep them, run `token adopt` first. Only putting the same name and secret back makes
+    them valid again.
     """
     # The subcommands that contact a node start faster without its configuration and storage.
     from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file

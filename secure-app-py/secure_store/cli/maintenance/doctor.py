@@ -237,8 +237,6 @@ def _check_tokens(context: DoctorContext) -> list[str]:
     for token in context.tokens:
         if not token.expires_ms:
             problems.append(f"token {token.accessor} ({token.name or 'no name'}) never expires")
-        if token.parent.startswith("demo:"):
-            problems.append(f"token {token.accessor} was created with a demo token: revoke it")
     return problems + _fetch_warnings(context, _ACCESS_WARNINGS)
 
 
@@ -526,8 +524,8 @@ def doctor_command(
 
     tls: --tls_min=1.3 is set. This is possible only if all clients support TLS 1.3.
 
-    tokens: The tokens file contains only hashes. All other tokens expire, and none was created with
-    a demo token. With --url, the node has no warning about its tokens file or policies file.
+    tokens: The tokens file contains only hashes. All other tokens expire. With --url, the node has
+    no warning about its tokens file or policies file.
 
     replication: The replica is in step.
 

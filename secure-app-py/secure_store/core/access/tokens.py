@@ -7,8 +7,8 @@ Revoking a token also revokes its descendants. Callers cannot distinguish unknow
 exhausted and revoked tokens, because `find` returns None for all of them.
 
 A token carries the roles of its ancestors, so a later change of policy cannot give a child more
-permissions than its parent. Removing a static token does not revoke its descendants, because the
-tokens file belongs to one node, and a mistake in it must be reversible.
+permissions than its parent. `lineage.py` describes how removing a static token ends its
+descendants.
 """
 
 import hashlib
@@ -18,15 +18,18 @@ from collections.abc import Iterable
 
 import msgspec
 
+from secure_store.core.access.lineage import (
+    RoleSets,
+    read_static_ids,
+    static_name,
+    without_static_ids,
+)
 from secure_store.core.access.token_quotas import TokenQuotas
 from secure_store.core.keyspace.changes import PutToken, RevokeToken, UseToken
 
 TOKEN_PREFIX = "sst_"  # noqa: S105 - starts every generated token
 # How long an expired token stays in the token list, unless it counts toward a quota.
 RETENTION_MS = 3_600_000
-FILE_PREFIX = "file:"  # Starts the name of each token from the tokens file.
-
-RoleSets = tuple[tuple[str, ...], ...]
 
 
 class Principal(msgspec.Struct, frozen=True):
@@ -40,90 +43,50 @@ class Principal(msgspec.Struct, frozen=True):
     # The roles of each ancestor token. Every ancestor must also allow a request.
     ceilings: RoleSets = ()
     token_name: str = ""  # The name that a stored token was given when it was created.
-    # The names of the tokens in the tokens file that this token is or descends from. Their roles
-    # can change, so they are looked up for each decision.
-    static_names: tuple[str, ...] = ()
+    # The IDs of the tokens in the tokens file that this token is or descends from. They can be
+    # removed and their roles can change, so they are looked up for each decision.
+    static_ids: tuple[str, ...] = ()
     static_digest: bytes = b""  # The `plain_hash` of a static token, and empty for any other.
     generation: object = None  # The `TokenSet` generation in which the ancestors were looked up.
 
 
 class StaticTokens:
-    """The static tokens of one node, as of one reading of its tokens file."""
+    """The static tokens of one node, as of one reading of its tokens file.
 
-    def __init__(self, principals: Iterable[Principal]) -> None:
+    Attributes:
+        by_digest: The tokens by their `plain_hash`.
+        roles: The roles of each token, by its name.
+        ids: The static ID of each token from the tokens file, by its name.
+    """
+
+    def __init__(self, principals: Iterable[Principal], *, is_demo: bool = False) -> None:
         self.by_digest = {principal.static_digest: principal for principal in principals}
         self.roles = {principal.name: principal.roles for principal in self.by_digest.values()}
+        self.ids = {p.name: each for p in self.by_digest.values() for each in p.static_ids}
+        self._is_demo = is_demo
+        # The name is the ID in the credentials of an earlier release.
+        self._roles_by_id = self.roles | {i: self.roles[static_name(i)] for i in self.ids.values()}
 
-    def __contains__(self, principal: Principal) -> bool:
-        """Return whether a static token still exists with the same secret and name."""
-        current = self.by_digest.get(principal.static_digest)
-        return current is not None and current.name == principal.name
+    def has_ancestors(self, static_ids: tuple[str, ...]) -> bool:
+        """Return whether all static ancestors of a credential exist, so that it has not ended."""
+        if not static_ids:
+            return self._is_demo
+        return all(map(self._roles_by_id.__contains__, static_ids))
 
-
-def with_static_names(ceilings: RoleSets, static_names: tuple[str, ...]) -> RoleSets:
-    """Return the ceilings to store for a credential that has no parent token, such as an AppRole.
-
-    The names of its static ancestors are added to the last set of roles. They are not valid role
-    names and therefore grant nothing.
-    """
-    return (*ceilings[:-1], (*ceilings[-1], *static_names))
-
-
-def _without_static_names(ceilings: RoleSets) -> RoleSets:
-    role_sets = (tuple(r for r in roles if not r.startswith(FILE_PREFIX)) for roles in ceilings)
-    return tuple(dict.fromkeys(role_sets))
-
-
-def _static_names(ceilings: RoleSets) -> tuple[str, ...]:
-    return tuple(role for roles in ceilings for role in roles if role.startswith(FILE_PREFIX))
+    def role_sets(self, principal: Principal) -> RoleSets:
+        """Return the sets of roles that must each allow a request of the principal."""
+        role_sets: RoleSets = (principal.roles, *principal.ceilings)
+        if principal.static_digest and principal.static_ids:
+            role_sets = ()  # The token's roles may have changed since it was authenticated.
+        for static_id in principal.static_ids:
+            role_sets += (self._roles_by_id.get(static_id, ()),)
+        return role_sets
 
 
 def inherited_principal(roles: tuple[str, ...], ceilings: RoleSets) -> Principal:
     """Return a nameless principal with the limits that stored ceilings stand for."""
-    role_sets = _without_static_names(ceilings)
-    return Principal("", roles, ceilings=role_sets, static_names=_static_names(ceilings))
-
-
-def role_names(role_sets: RoleSets) -> list[str]:
-    """Return the sorted names of the roles in some role sets or stored ceilings."""
-    return sorted({r for roles in role_sets for r in roles if not r.startswith(FILE_PREFIX)})
-
-
-class Adoption(msgspec.Struct, frozen=True):
-    """The transfer of credentials from one static token to another.
-
-    It changes the credentials that name the static token themselves: its children, AppRoles, secret
-    IDs and the tokens of logins. Their descendants follow through `TokenSet.find_root`.
-    """
-
-    old_name: str
-    new_name: str
-    # The current roles of both static tokens. They become permanent ceilings, so that a credential
-    # does not regain a permission that the old static token has lost.
-    ceilings: RoleSets
-
-    def applies_to(self, ceilings: RoleSets) -> bool:
-        """Return whether stored ceilings name the old static token."""
-        return any(self.old_name in roles for roles in ceilings)
-
-    def applies_to_token(self, token: PutToken) -> bool:
-        """Return whether a token names the old static token."""
-        return token.parent == self.old_name or self.applies_to(token.ceilings)
-
-    def apply(self, ceilings: RoleSets) -> RoleSets:
-        """Return the ceilings of an AppRole, a secret ID or a login after the adoption."""
-        if not self.applies_to(ceilings):
-            return ceilings
-        names = (self.new_name if n == self.old_name else n for n in _static_names(ceilings))
-        role_sets = _without_static_names((*ceilings, *self.ceilings))
-        return with_static_names(role_sets, tuple(dict.fromkeys(names)))
-
-    def apply_to_token(self, token: PutToken) -> PutToken:
-        """Return a token after the adoption."""
-        if token.parent != self.old_name:
-            return msgspec.structs.replace(token, ceilings=self.apply(token.ceilings))
-        ceilings = tuple(dict.fromkeys((*token.ceilings, *self.ceilings)))
-        return msgspec.structs.replace(token, parent=self.new_name, ceilings=ceilings)
+    role_sets = without_static_ids(ceilings)
+    return Principal("", roles, ceilings=role_sets, static_ids=read_static_ids(ceilings))
 
 
 def is_static(parent: str) -> bool:
@@ -189,16 +152,15 @@ class TokenSet:
     def _to_principal(self, token: PutToken) -> Principal:
         accessor = token.accessor
         root = self.find_root(accessor)
-        static_parent = (root.parent,) if root.parent.startswith(FILE_PREFIX) else ()
         return Principal(
             f"token:{accessor}",
             token.roles,
             accessor,
             token.uses_left,
             token.expires_ms,
-            _without_static_names((*token.ceilings, *root.ceilings)),
+            without_static_ids((*token.ceilings, *root.ceilings)),
             token.name,
-            tuple(dict.fromkeys((*static_parent, *_static_names(root.ceilings)))),
+            read_static_ids(root.ceilings, root.parent),
             generation=self._generation,
         )
 

@@ -75,6 +75,7 @@ class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
     uses_left: int  # -1 means unlimited.
     parent: str  # Accessor of the token that created this one, or the name of a static token.
     # The roles of each ancestor token. A request must also be allowed by each of these sets.
+    # A token without a stored parent also has its static ancestors here. See `access/lineage.py`.
     ceilings: tuple[tuple[str, ...], ...] = ()
     renewal_ms: int = 0  # The lifetime that a renewal grants by default. 0 means not renewable.
     max_expires_ms: int = 0  # No renewal extends the token beyond this time. 0 means no limit.

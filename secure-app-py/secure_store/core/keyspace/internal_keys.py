@@ -17,8 +17,7 @@ SECRET_IDS_PREFIX = INTERNAL_PREFIX + "secret_ids/"
 JWT_MOUNTS_PREFIX = INTERNAL_PREFIX + "jwt_mounts/"
 JWT_ROLES_PREFIX = INTERNAL_PREFIX + "jwt_roles/"
 
-# See node/static_roles.py.
-REMOVED_TOKENS_KEY = INTERNAL_PREFIX + "removed_tokens"
+# Releases 0.4.0 to 0.8.0 also wrote the key "removed_tokens", which nothing reads any more.
 
 # See vault/mounts.py.
 MOUNTS_KEY = INTERNAL_PREFIX + "mounts"

@@ -10,8 +10,9 @@ from typing import Protocol, assert_never
 
 import msgspec
 
+from secure_store.core.access.lineage import Adoption
 from secure_store.core.access.policy import PolicySet
-from secure_store.core.access.tokens import Adoption, TokenSet, is_static
+from secure_store.core.access.tokens import TokenSet, is_static
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import (
     AuditInfo,

@@ -15,7 +15,6 @@ Readers in `storage/`:
 * Up to 0.3.0: a database without auto-vacuum. `Connection.can_shrink` detects it.
 * Up to 0.3.0: no `commits` file, and no count of saved states. `commit_marker.read_marker` returns
   None, and `Database.state_saves` returns 0.
-* Before 0.4.0: `static_roles.json` without a checksum. `LastRoles` writes the file again.
 * Up to 0.3.0: `identity.json` without a checksum. `data_dir.open_data_dir` adds one.
 * Up to 0.5.0: records and snapshots whose cached responses have values.
   `StateTables.put_cached_responses` removes the values.
@@ -33,6 +32,8 @@ Readers elsewhere:
   from `response_expiry.py`.
 * 0.5.0: a deleted policy with rules before its marker. `core.keyspace.changes.PutPolicy`
   ignores them.
+* Up to 0.8.0: credentials that name a static ancestor without its ID. `node/credential_upgrade.py`
+  adds the ID.
 
 Fields that were added to a stored struct have defaults there.
 """
