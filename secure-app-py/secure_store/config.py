@@ -163,7 +163,8 @@ class Config(settings.CommonConfig):
     master_key_file: Path | None = setting(
         existing_file,
         "File with the master key (32 bytes in base64, mode 0600). On a loopback address, the "
-        "default file is generated at the first start.",
+        "default file is generated at the first start. On any other, the file must be outside the "
+        "data directory.",
         default=None,
         default_text="<data_dir>/master.key",
     )
@@ -320,7 +321,13 @@ class Config(settings.CommonConfig):
     def _check_non_loopback_requirements(self) -> None:
         """On a non-loopback address, require an explicit certificate and master key."""
         problem = ""
-        if not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
+        if keys := find_keys_in_data_dir(self.data_dir, self.master_key_path):
+            problem = (
+                f"any copy of {self.data_dir} could be decrypted with {', '.join(map(str, keys))}: "
+                "move the key files out of the data directory, and pass the new path as "
+                "--master_key_file"
+            )
+        elif not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
             command = remedies.command("key", "make", f"{self.node_id}.master.key")
             problem = f"--master_key_file is required ({command} creates one)"
         elif not (self.cert.exists() and self.key.exists()):
@@ -328,6 +335,13 @@ class Config(settings.CommonConfig):
             problem = f"{self.cert} and {self.key} are required ({command} creates them)"
         if problem:
             raise ConfigError(f"--addr: {self.addr} is a non-loopback address: {problem}")
+
+
+def find_keys_in_data_dir(data_dir: Path, master_key: Path) -> list[Path]:
+    """Return the master keys that resolve into a data directory, including those left behind."""
+    candidates = sorted({master_key, *data_dir.glob("master.key*")})
+    directory = data_dir.resolve()
+    return [key for key in candidates if key.is_file() and key.resolve().is_relative_to(directory)]
 
 
 def cert_command(cert: Path, key: Path, address: Address) -> str:

@@ -32,7 +32,13 @@ from secure_store.cli.maintenance.directory import DirectoryDoctor, private_copy
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import Refused, SecureClient, SecureError
-from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, https_url
+from secure_store.config import (
+    DEFAULT_CERT,
+    DEFAULT_KEY,
+    ConfigError,
+    find_keys_in_data_dir,
+    https_url,
+)
 from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.replication.effects import DurableState
@@ -165,9 +171,10 @@ def _check_leftovers(context: DoctorContext) -> list[str]:
 
 def _check_master_key(context: DoctorContext) -> list[str]:
     path = context.node.resolve_master_key()
-    problems: list[str] = []
-    if context.node.master_key_file is None or path.parent.resolve() == context.data_dir.resolve():
-        problems.append(f"{path} is stored with the data that it protects: use --master_key_file")
+    problems = [
+        f"{key} is stored with the data that it protects: move it, and use --master_key_file"
+        for key in find_keys_in_data_dir(context.data_dir, path)
+    ]
     try:
         read_master_key(path)
     except ConfigError as e:

@@ -226,3 +226,35 @@ def test_invalid_role_name_or_missing_policies_file_is_rejected(tmp_path: Path) 
     path.unlink()
     with pytest.raises(ConfigError, match="--policies_file"):
         load_policies(node_config)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="creates symbolic links")
+@pytest.mark.parametrize(
+    ("stored", "flag", "is_accepted"),
+    [
+        ("data/master.key", None, False),
+        ("data/keys/main.key", "data/keys/main.key", False),
+        ("data/main.key", "link-to-data/main.key", False),
+        ("data/main.key", "link-to-main.key", False),
+        ("data/master.key.old", "data.key", False),
+        ("data/other.txt", "data.key", True),
+        ("data/other.txt", "data/../data.key", True),
+    ],
+)
+def test_non_loopback_node_refuses_a_master_key_in_its_data_directory(
+    tmp_path: Path, monkeypatch, stored: str, flag: str | None, is_accepted: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data/keys").mkdir(parents=True)
+    for name in (stored, "data.key", "server.crt", "server.key", "tokens.json"):
+        Path(name).touch()
+    Path("link-to-data").symlink_to("data")
+    Path("link-to-main.key").symlink_to("data/main.key")
+    flags = ["--id=a", "--data_dir=link-to-data", "--tokens_file=tokens.json"]
+    flags += [f"--master_key_file={flag}"] if flag else []
+    assert config.parse([*flags, "--addr=127.0.0.1:8000"], {}).addr.is_loopback
+    if is_accepted:
+        assert config.parse([*flags, "--addr=0.0.0.0:8000"], {}).master_key_path.exists()
+    else:
+        with pytest.raises(ConfigError, match=r"out of the data directory.*--master_key_file"):
+            config.parse([*flags, "--addr=0.0.0.0:8000"], {})
