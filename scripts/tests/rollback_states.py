@@ -9,9 +9,12 @@ runs on any release, and can be repeated. Both need the small limits of `use_sma
 """
 
 import asyncio
+import json
 import re
 from contextlib import closing
 from functools import partial
+from hashlib import sha256
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -204,6 +207,42 @@ class StoreFiles:
             await self.audit(cluster, version, index, "archive", f"--to=archive{index}")
             for flags in ([], [f"--audit_file=archive{index}/audit.log"]):
                 assert "ok: " in await self.audit(cluster, version, index, "verify", *flags)
+
+
+class StaticDescendants:
+    """The credentials of a store's static token, which the current code stores with its ID.
+
+    The nodes need `FLAG`, and `set_secret` writes that file.
+    """
+
+    FLAG = "--tokens_file=tokens.json"
+
+    def __init__(self, root: Path) -> None:
+        self._file = root / "tokens.json"
+        self._tokens: list[str] = []
+        self._logins: list[dict[str, str]] = []
+        self.set_secret("first")
+
+    def set_secret(self, secret: str) -> None:
+        entry = {"name": "ops", "roles": ["admin"], "sha256": sha256(secret.encode()).hexdigest()}
+        self._file.write_text(json.dumps([entry]), "utf-8")
+        self._headers = {"Authorization": f"Bearer {secret}"}
+
+    async def write(self, cluster: Cluster) -> None:
+        admin, path = {"roles": ["admin"]}, f"/approles/web{len(self._logins)}"
+        child = (await send(cluster, 0, "/tokens", admin, headers=self._headers))["token"]
+        send_as_child = partial(send, cluster, 0, headers={"Authorization": f"Bearer {child}"})
+        await send_as_child(path, admin, method="PUT")
+        issued = await send_as_child(f"{path}/secret-ids", {})
+        self._logins.append({name: issued[name] for name in ("role_id", "secret_id")})
+        self._tokens += child, (await send(cluster, 0, "/login", self._logins[-1]))["token"]
+
+    async def check(self, cluster: Cluster, status: int = 200) -> None:
+        for login in self._logins:
+            await send(cluster, 0, "/login", login, status=status)
+        for index, token in product(range(2), self._tokens):
+            headers = {"Authorization": f"Bearer {token}"}
+            await send(cluster, index, "/tokens", headers=headers, status=status)
 
 
 FILES = {"lock": LockFiles, "queue": QueueFiles, "cache": CacheFiles, "secure": StoreFiles}

@@ -10,9 +10,15 @@ import pytest
 
 from scripts.tests.released_states import STATES
 from scripts.tests.releases import MAIN_FILES, install, main_file_of, service_cluster
-from scripts.tests.rollback_states import FILES, check_no_repairs, use_small_limits
+from scripts.tests.rollback_states import (
+    FILES,
+    StaticDescendants,
+    check_no_repairs,
+    use_small_limits,
+)
 from scripts.tests.test_released_backups import check_backup, check_backup_of_the_store
 from scripts.tests.test_released_clusters import stop
+from testkit.cluster import Cluster, until
 from testkit.releases import LAST_RELEASE, LAST_VERSION
 
 pytestmark = [
@@ -40,6 +46,33 @@ async def test_data_is_whole_after_all_nodes_are_rolled_back(
         await state.check(cluster)
         await files.check(cluster, version)
         check_no_repairs(cluster)
+
+
+def count_upgrades(cluster: Cluster) -> int:
+    """Return the number of records with which the nodes have added static IDs."""
+    logs = (view.data_dir / "audit/audit.log" for view in cluster.views)
+    return sum(log.read_text("utf-8").count('"upgrade_credentials"') for log in logs)
+
+
+async def test_static_token_keeps_its_descendants_until_it_is_replaced(
+    version: str, tmp_path: Path
+) -> None:
+    state = StaticDescendants(tmp_path)
+    old, new = main_file_of("secure", version), main_file_of("secure")
+    async with service_cluster("secure", old, tmp_path, flags=lambda _: [state.FLAG]) as cluster:
+        await state.write(cluster)
+        for main_file in (new, old, new):
+            await cluster.terminate_all()
+            install(cluster, main_file)
+            await cluster.start_all()
+            await state.write(cluster)
+            await state.check(cluster)
+        # Each of the two upgrades has one record for an AppRole, and one for the tokens.
+        await until(lambda: count_upgrades(cluster) >= 4, "the upgrade of the credentials")
+        await cluster.terminate_all()
+        state.set_secret("second")
+        await cluster.start_all()
+        await state.check(cluster, 401)
 
 
 @pytest.mark.parametrize("service", ["lock", "queue"])

@@ -36,7 +36,7 @@ from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.lifecycle import lost_files
 from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.lifecycle.startup import Startup, check_files
-from secure_store.node.node import RestoredState, StoreNode
+from secure_store.node.node import SECURED_PEER, RestoredState, StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.backup import restored_from
@@ -50,6 +50,7 @@ from secure_store.storage.keyring import (
     open_keyring,
     read_master_key,
 )
+from secure_store.storage.secured_mark import is_secured, mark_secured
 from secure_store.storage.static_access import DEMO_TOKENS, AccessFiles
 from secure_store.transport.inquiries import create_inquiries, inquire_periodically
 from secure_store.transport.link import PEER_PATH
@@ -221,11 +222,25 @@ def load_keyring(config: Config) -> Keyring:
     return keyring
 
 
+def check_demo_tokens(config: Config, database: Database) -> None:
+    """Mark data that is served with real tokens, and refuse to serve it with the demo tokens."""
+    if not config.demo_tokens:
+        with database.transaction(fsync=False):  # The caller syncs.
+            mark_secured(database)
+    elif is_secured(database):
+        raise ConfigError(
+            f"the data in {config.data_dir} has been served with real tokens, so it never accepts "
+            "the public demo tokens: pass --tokens_file. If that file is lost, create one with "
+            + remedies.command("token", "bootstrap", "tokens.json")
+        )
+
+
 def load_state(
     config: Config, database: Database, keyring: Keyring, standing: Standing
 ) -> RestoredState:
     """Restore the state machine from a database that `Startup` has verified."""
     try:
+        check_demo_tokens(config, database)
         database.force_sync()
         database.discard_partial_copy()
         database.row_index = database.build_row_index()
@@ -364,6 +379,9 @@ async def close_files(
         Whether the node starts again in this process.
     """
     config, marker = node.config, node.writer.marker_file.marker
+    if SECURED_PEER in outcome.faults:  # The next start may not reach that peer.
+        with reporting_file_errors(config), database.transaction():
+            mark_secured(database)
     # The files may have been lost since the last tick.
     if node.disk.files.has_moved():
         outcome.faults.append(

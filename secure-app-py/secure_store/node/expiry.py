@@ -32,8 +32,8 @@ from secure_store.core.keyspace.plan import (
 )
 from secure_store.core.replication.admission import can_admit
 from secure_store.metrics import Metrics
-from secure_store.node import unused_chunks
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.storage import unused_chunks
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.system.tasks import ReportError, start_restarting
 

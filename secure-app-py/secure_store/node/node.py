@@ -90,6 +90,10 @@ _HANDOVER_REASONS = (
     "replaced",
     "the other node has closed the link: busy changing roles",
 )
+SECURED_PEER = (
+    "the other node has a tokens file, so this node must not accept the public demo tokens: pass "
+    "the same --tokens_file to both nodes"
+)
 _ACCESS_CHANGES = (RevokeToken, PutToken, PutPolicy)  # A renewal or an adoption is a `PutToken`.
 
 
@@ -240,6 +244,7 @@ class StoreNode:
             is_slow=self.disk.rejects_links,
             clock=clock,
             access_digests=AccessDigests(access_files).current,
+            on_other_tokens=partial(self.on_fatal, SECURED_PEER) if config.demo_tokens else None,
             lifecycle=directory.lifecycle,
             suspension=lambda: state.standing.suspension,
         )

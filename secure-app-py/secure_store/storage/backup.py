@@ -9,6 +9,9 @@ time. The HMAC covers all preceding bytes, with a key derived from the keyring. 
 consistent copy made with `VACUUM INTO`, from a running or stopped node. Every row is verified
 before the file gets its final name.
 
+The copy has only the state tables, with the whole log applied. The log, a partly received snapshot
+and free pages are left out, because they can contain values that have been destroyed.
+
 A restored store is a new cluster. It has a new cluster ID and new audit keys, starts in the next
 epoch, and has an empty log. Nodes of the old cluster and the restored node reject each other, so
 neither overwrites the other. An empty node can join it and receives a snapshot.
@@ -32,16 +35,22 @@ import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import AuditWatermark
+from secure_store.core.keyspace.changes import Destroy
 from secure_store.core.keyspace.internal_keys import FIRST_VALID_KEY
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
+from secure_store.storage import unused_chunks
 from secure_store.storage.audit.audit_files import read_tail
 from secure_store.storage.data_dir import RESTORE_TEMP_DIR, Identity
 from secure_store.storage.database.database import Database
+from secure_store.storage.database.state_tables import DecidedRecord
 from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.integrity.salvage import salvage
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.legacy.response_cleanup import ResponseCleanup
+from secure_store.storage.secured_mark import is_secured, mark_secured
+from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE, read_record
 from secure_store.vendor.nodekit.system.files import (
@@ -112,16 +121,24 @@ def create(
     """
     if out.exists():
         raise BackupError(f"{out} already exists and will not be overwritten")
+    full_copy = out.with_name(f".{out.name}.{os.getpid()}.full")
     database_copy = out.with_name(f".{out.name}.{os.getpid()}.db")
     temp_path = out.with_name(f".{out.name}.{os.getpid()}.new")
     try:
         with closing(Database(data_dir / "store.db", keyring)) as source:
+            was_secured = is_secured(source)  # The copy may lack the traces of an earlier release.
             if on_salvage is None or _is_intact(source):
-                source.copy_to(database_copy)
+                source.copy_to(full_copy)
             else:
-                on_salvage(salvage(source, database_copy))
-        manifest, keyring_file = _describe_copy(
-            data_dir, keyring, database_copy, node=node, made_at=made_at
+                on_salvage(salvage(source, full_copy))
+        # Read the keyring after the copy, so that it includes any key added in between. If a
+        # rotation has just retired a key that the copy needs, the inspection fails.
+        keyring_file = (data_dir / "keyring.json").read_bytes()
+        _check_copy(data_dir, keyring, full_copy)
+        _copy_current_state(full_copy, database_copy, keyring, was_secured=was_secured)
+        full_copy.unlink()
+        manifest = _describe_copy(
+            data_dir, keyring, keyring_file, database_copy, node=node, made_at=made_at
         )
         fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(fd, "wb") as f:
@@ -153,8 +170,8 @@ def create(
         is_output_error = getattr(e, "sqlite_errorname", "") in _OUTPUT_ERRORS
         raise BackupError(f"{out.parent if is_output_error else data_dir}: {e}") from None
     finally:
-        database_copy.unlink(missing_ok=True)
-        temp_path.unlink(missing_ok=True)
+        for path in (full_copy, database_copy, temp_path):
+            path.unlink(missing_ok=True)
     return manifest
 
 
@@ -170,22 +187,15 @@ def _is_intact(database: Database) -> bool:
         database.rollback()
 
 
-def _describe_copy(
-    data_dir: Path, keyring: Keyring, database_copy: Path, *, node: str, made_at: str
-) -> tuple[Manifest, bytes]:
-    """Verify the database's copy. Return the manifest and the contents of the keyring file."""
-    # Read the keyring after the copy, so that it includes any key added in between. If a rotation
-    # has just retired a key that the copy needs, the inspection below fails.
-    keyring_file = (data_dir / "keyring.json").read_bytes()
-    with closing(Database(database_copy, keyring)) as database:
+def _check_copy(data_dir: Path, keyring: Keyring, path: Path) -> None:
+    """Raise `BackupError` unless a copy of the database is intact and complete."""
+    with closing(Database(path, keyring)) as database:
         database.begin_read()
         if problems := list(database.inspect()):
             raise BackupError(
                 f"{data_dir} is corrupt (the doctor command lists all damage): {problems[0]}"
             )
-        last, durable = database.last(), database.load_state()
-        database.end_read()
-        key_count = _count_restored_keys(database)
+        durable = database.load_state()
     if durable.repair is not None:
         raise BackupError(f"{data_dir} is being repaired, so its data is incomplete")
     if durable.role is Role.UNJOINED:
@@ -194,12 +204,56 @@ def _describe_copy(
         raise BackupError(
             f"{data_dir}: this node's data is about to be replaced; back up the other node"
         )
+
+
+def _copy_current_state(source: Path, target: Path, keyring: Keyring, *, was_secured: bool) -> None:
+    """Copy a private database, and leave out every place that can hold a destroyed value."""
+    with closing(Database(source, keyring, writable=True)) as database:
+        with database.transaction(fsync=False):
+            _apply_log(database, database.agreed_ms(0))
+            database.drop_log(database.last())
+            database.stage((), first=True)
+            _drop_unused_chunks(database)
+            if was_secured:
+                mark_secured(database)
+        cleanup = ResponseCleanup(database)
+        while not cleanup.is_finished:
+            cleanup.run_step()
+        database.copy_to(target)
+
+
+def _drop_unused_chunks(database: Database) -> None:
+    """Remove the chunks of destroyed large values, which the primary does only after a delay."""
+    view = StoreView(database, None)
+    keys = [
+        key
+        for upload_id in unused_chunks.upload_ids(view)
+        if not unused_chunks.is_needed(view, upload_id, now_ms=0)
+        for key in unused_chunks.upload_keys(view, upload_id)
+    ]
+    removal = DecidedRecord(tuple(Destroy(key, 0) for key in keys), database.last())
+    database.apply_decided([removal], view.tokens, database.agreed_ms(0))
+
+
+def _describe_copy(
+    data_dir: Path,
+    keyring: Keyring,
+    keyring_file: bytes,
+    database_copy: Path,
+    *,
+    node: str,
+    made_at: str,
+) -> Manifest:
+    with closing(Database(database_copy, keyring)) as database:
+        database.check_rows()
+        last, durable = database.last(), database.load_state()
+        key_count = _count_restored_keys(database)
     audit_tail = read_tail(data_dir / "audit" / "audit.log", keyring.audit_mac_key)
     parts = (
         Part(PARTS[0], len(keyring_file), hashlib.sha256(keyring_file).hexdigest()),
         Part(PARTS[1], database_copy.stat().st_size, _sha256(database_copy)),
     )
-    manifest = Manifest(
+    return Manifest(
         made_at,
         node,
         durable.cluster_id,
@@ -211,7 +265,6 @@ def _describe_copy(
         audit_tail.mac.hex(),
         parts,
     )
-    return manifest, keyring_file
 
 
 def _apply_log(database: Database, now_ms: int) -> None:
@@ -414,6 +467,8 @@ def _start_new_cluster(
     with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
         old_state, position = database.load_state(), database.last()
         with database.transaction():
+            if is_secured(database):  # The traces of an earlier release are about to be dropped.
+                mark_secured(database)
             _apply_log(database, now_ms)
             if not keep_tokens:
                 database.drop_tokens()

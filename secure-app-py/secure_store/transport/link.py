@@ -114,6 +114,9 @@ class ReplicationLinks:
     While `is_full()` returns True, this node rejects its primary and reports a full disk. While
     `is_slow()` does, it keeps an open link but rejects new ones. So does a reason from
     `suspension()`.
+
+    With `on_other_tokens`, a peer whose static tokens differ is reported to that function, and none
+    of its messages are delivered.
     """
 
     def __init__(
@@ -128,10 +131,12 @@ class ReplicationLinks:
         is_slow: Callable[[], bool] = lambda: False,
         clock: ClusterClock | None = None,
         access_digests: Callable[[], dict[str, bytes]] = dict,
+        on_other_tokens: Callable[[], None] | None = None,
         lifecycle: Lifecycle | None = None,
         suspension: Callable[[], str] = str,
     ) -> None:
         self._suspension = suspension
+        self._on_other_tokens = on_other_tokens
         self._is_slow = is_slow
         self._is_full = is_full
         self._tls = tls
@@ -265,6 +270,11 @@ class ReplicationLinks:
             return
         if not link.is_outgoing and self._is_full():
             self.close(info.number, DISK_FULL)
+            return
+        # A peer reports its digests as soon as the link is up, before it can send any data.
+        if self._on_other_tokens is not None and link.access_comparison.differs("tokens"):
+            self.close(info.number, "it has no --tokens_file")
+            self._on_other_tokens()
             return
         received: list[WireMessage] = []
         for message in messages:

@@ -175,6 +175,19 @@ async def test_child_of_a_static_token_that_was_removed_earlier_has_ended(tmp_pa
 
 
 @pytest.mark.full
+async def test_static_ids_are_readable(tmp_path: Path) -> None:
+    unpack("static_ids.tar.xz", tmp_path)
+    (ops,) = json.loads((tmp_path / "tokens.json").read_text())
+    headers = {"Authorization": f"Bearer {ops['token']}"}
+    child = {"Authorization": "Bearer " + (tmp_path / "token.txt").read_text()}
+    cluster = make_pair(tmp_path, "--tokens_file=tokens.json", headers=headers)
+    async with cluster, cluster.client(0, child) as client:
+        assert (await http_get(client, "/whoami")).status == 200
+        login = json.loads((tmp_path / "login.json").read_text())
+        assert (await http_request(client, "POST", "/login", login)).status == 200
+
+
+@pytest.mark.full
 async def test_commit_markers_and_an_unfinished_repair_are_readable(tmp_path: Path) -> None:
     unpack("eighth.tar.xz", tmp_path)
     primary, replica = (read_marker(tmp_path / "data" / name) for name in ("nodeA", "nodeB"))

@@ -21,6 +21,7 @@ from secure_store.storage.database.connection import encode
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import SnapshotRow
 from secure_store.storage.integrity.damage import DATABASE_ERRORS
+from secure_store.storage.secured_mark import is_secured, mark_secured
 from secure_store.vendor.nodekit.system.files import write_private
 
 
@@ -66,6 +67,8 @@ def salvage(source: Database, path: Path, *, known_state: DurableState | None = 
             state = read(source.load_state, "the node's role is unreadable") or DurableState()
         target.save_state(msgspec.structs.replace(state, visible_limit=None))
         target.drop_tokens()
+        if is_secured(source):
+            mark_secured(target)
     return losses
 
 

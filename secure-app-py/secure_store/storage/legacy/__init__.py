@@ -10,6 +10,8 @@ The migration in this package:
 
 Readers in `storage/`:
 
+* Up to 0.8.0: data that was served with a tokens file, but has no mark. `token_traces.py` in this
+  package recognizes it.
 * 0.1.0: a keyring that an interrupted rotation has wrapped with `master.key.next`.
   `keyring.open_keyring` completes the rotation.
 * Up to 0.3.0: a database without auto-vacuum. `Connection.can_shrink` detects it.

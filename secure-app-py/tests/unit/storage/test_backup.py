@@ -8,7 +8,9 @@ from unittest import mock
 
 import pytest
 
-from secure_store.core.keyspace.changes import PutValue
+from secure_store.core.access.tokens import TokenSet
+from secure_store.core.keyspace import large_values
+from secure_store.core.keyspace.changes import Destroy, PutValue, StoredResponse
 from secure_store.core.replication.messages import Role
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.database.database import Database
@@ -80,6 +82,52 @@ def test_restored_store_has_same_data_in_new_cluster(tmp_path: Path, monkeypatch
     database = Database(tmp_path / "c" / "store.db", keyring)
     assert database.load_tokens().by_accessor == {}
     assert list(database.inspect()) == []
+
+
+def put_large_value(key: str, chunk: bytes) -> list[PutValue]:
+    tracker, name = large_values.upload_key(key), b'"%s"' % key.encode()
+    return [
+        PutValue(tracker, 1, name, 5, 0),
+        PutValue(large_values.chunks_prefix(key) + "0", 1, chunk, 5, 0),
+        PutValue(tracker, 2, name, 6, 0),
+        PutValue(key, 1, large_values.Manifest(key, 1, b"k").encode(), 6, 0),
+    ]
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_backup_contains_no_destroyed_value(tmp_path: Path, is_applied: bool) -> None:
+    """Any copy of the value would make the file larger than the value, even in a free page."""
+    value = b'"%s"' % (b"x" * 200_000)
+    database, keyring = make_database(tmp_path)
+    puts = make_records(
+        PutValue("key", 1, value, 5, 0),
+        PutValue("version", 1, value, 5, 0),
+        *put_large_value("large", value),
+        *put_large_value("kept", b'"chunk"'),
+        start=database.last(),
+    )
+    removals = make_records(
+        Destroy("key", 0), Destroy("version", 1), Destroy("large", 0), start=puts[-1].position
+    )
+    # Release 0.4.0 cached whole responses.
+    response = StoredResponse(
+        b"", 200, b'{"status":"ok","key":"key","value":%s}' % value, 1, 1 << 60
+    )
+    with (
+        mock.patch("secure_store.storage.database.state_tables.strip_value", lambda body: body),
+        database.transaction(),
+    ):
+        database.append(puts + removals)
+        database.apply_records(puts + removals if is_applied else puts, TokenSet(), 0)
+        database.stage((value,), first=True)
+        database.put_cached_responses({"ab": response})
+
+    create(tmp_path, keyring, tmp_path / "backup", node="a", made_at="now")
+    assert (tmp_path / "backup").stat().st_size < len(value)
+    restore_backup(tmp_path / "backup", tmp_path / "b")
+    keyring = Keyring.open_or_create(tmp_path / "b" / "keyring.json", MASTER)
+    restored = Database(tmp_path / "b" / "store.db", keyring)
+    assert restored.value(large_values.chunks_prefix("kept") + "0", 1) == b'"chunk"'
 
 
 def test_corrupt_backup_or_wrong_key_is_rejected(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import msgspec
 
 from secure_store.core.keyspace.internal_keys import UPLOADS_PREFIX
-from secure_store.core.keyspace.kv import KeyState
 from secure_store.core.keyspace.large_values import (
     UPLOADING,
     chunks_prefix,
@@ -31,15 +30,21 @@ def plan_removal(view: StoreView, upload_id: str, now_ms: int) -> list[Op]:
     state = view.state(tracker)
     if state is None:
         return []
-    if not state.newest.deleted_ms:
-        if _is_needed(view, upload_id, state, now_ms):
-            return []
-        return [DeleteOp(tracker, expected=state.newest.number)]
-    chunk_keys = [key for key, _ in view.scan(chunks_prefix(upload_id), "")]
-    return [DestroyOp(key, None) for key in (*chunk_keys, tracker)]
+    if state.newest.deleted_ms:
+        return [DestroyOp(key, None) for key in upload_keys(view, upload_id)]
+    return [] if is_needed(view, upload_id, now_ms) else [DeleteOp(tracker, state.newest.number)]
 
 
-def _is_needed(view: StoreView, upload_id: str, state: KeyState, now_ms: int) -> bool:
+def upload_keys(view: StoreView, upload_id: str) -> list[str]:
+    """Return the keys of an upload's chunks, followed by the key that tracks them."""
+    return [*(key for key, _ in view.scan(chunks_prefix(upload_id), "")), upload_key(upload_id)]
+
+
+def is_needed(view: StoreView, upload_id: str, now_ms: int) -> bool:
+    """Return whether an upload is in progress, or a retained version refers to it."""
+    state = view.state(upload_key(upload_id))
+    if state is None or state.newest.deleted_ms:
+        return False
     if state.newest.number == UPLOADING:
         return now_ms - state.newest.created_ms < UPLOAD_TIMEOUT_MS
     key = msgspec.json.decode(view.value(upload_key(upload_id), UPLOADING) or b"", type=str)

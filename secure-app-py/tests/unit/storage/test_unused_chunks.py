@@ -7,7 +7,7 @@ import pytest
 from secure_store.core.keyspace import kv, plan
 from secure_store.core.keyspace.large_values import UPLOADING, chunks_prefix, upload_key
 from secure_store.core.keyspace.plan import SetOp
-from secure_store.node.unused_chunks import UPLOAD_TIMEOUT_MS, plan_removal
+from secure_store.storage.unused_chunks import UPLOAD_TIMEOUT_MS, plan_removal
 
 
 class InMemoryView:
