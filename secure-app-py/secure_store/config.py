@@ -151,7 +151,7 @@ class Config(settings.CommonConfig):
     tokens_file: Path | None = setting(
         existing_file,
         "JSON file with a list of static tokens, reloaded when it changes. It disables the demo "
-        "tokens.",
+        "tokens for this data permanently, so both nodes need it from then on.",
         default=None,
     )
     policies_file: Path | None = setting(

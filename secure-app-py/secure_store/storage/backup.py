@@ -208,7 +208,9 @@ def _check_copy(data_dir: Path, keyring: Keyring, path: Path) -> None:
 
 def _copy_current_state(source: Path, target: Path, keyring: Keyring, *, was_secured: bool) -> None:
     """Copy a private database, and leave out every place that can hold a destroyed value."""
-    with closing(Database(source, keyring, writable=True)) as database:
+    with closing(Database(source, keyring)) as database:
+        # A writable connection would need a write-ahead log, which some backup volumes cannot hold.
+        database.db.executescript("PRAGMA query_only = OFF; PRAGMA secure_delete = OFF")
         with database.transaction(fsync=False):
             _apply_log(database, database.agreed_ms(0))
             database.drop_log(database.last())

@@ -1,6 +1,5 @@
 """Static tokens and policies from configuration files, and the two demo tokens."""
 
-import logging
 from pathlib import Path
 
 import msgspec
@@ -14,11 +13,8 @@ from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.formats.digests import digest_entries
 from secure_store.vendor.nodekit.system.files import is_private
 
-log = logging.getLogger(__name__)
-
-
-# These tokens are published in the README. They work only on a loopback address and only without
-# --tokens_file.
+# These tokens are published in the README. They work only in development mode, and never for data
+# that has been served with a tokens file (see `secured_mark.py`).
 DEMO_TOKENS = {"token-user-ABC": "user", "token-admin-123": "admin"}
 MIN_TOKEN_LENGTH = 22
 
@@ -98,13 +94,6 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         if entry.name in names:  # The audit log and revocations identify a token by its name.
             raise ConfigError(f"{label}: the name is given twice")
         names.add(entry.name)
-        if not is_clear_name(entry.name):  # An error would stop a node that used to start.
-            log.warning(
-                "%s: the name is empty or has spaces around it, so a revocation needs %r: add a "
-                "token with another name, and retire this one",
-                label,
-                FILE_PREFIX + entry.name,
-            )
         if entry.token:
             if len(entry.token) < MIN_TOKEN_LENGTH:
                 raise ConfigError(
@@ -120,11 +109,6 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         static_ids = (compute_static_id(name, digest),)
         tokens[digest] = Principal(name, entry.roles, static_ids=static_ids, static_digest=digest)
     return tokens
-
-
-def is_clear_name(name: str) -> bool:
-    """Return whether a static token's name can be read from a log and typed as an argument."""
-    return bool(name) and name == name.strip()
 
 
 def read_tokens_file(path: Path) -> list[StaticToken]:

@@ -233,8 +233,9 @@ def revoke_token(connection: ConnectionOptions, accessor: str) -> int:
     revoked. approle:NAME revokes the tokens from that AppRole's logins, and keeps the AppRole.
     jwt:MOUNT/NAME does the same for a JWT role, with NAME in lowercase.
 
-    For a static token, the command reports 404 if there is nothing to revoke. Its output always
-    names the nodes that still accept the static token itself.
+    To end all descendants of a static token, including its AppRoles, remove it from the tokens
+    file. For a static token, this command reports 404 if there is nothing to revoke. Its output
+    always names the nodes that still accept the static token itself.
 
     Exit code 0 means that both nodes have applied the revocation. Exit code 3 means that the
     replica is unreachable and will apply it when it reconnects.
@@ -311,7 +312,7 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
     them valid again.
     """
     # The subcommands that contact a node start faster without its configuration and storage.
-    from secure_store.storage.static_access import StaticToken, is_clear_name, read_tokens_file
+    from secure_store.storage.static_access import StaticToken, read_tokens_file
 
     path = expand_path(file)
     try:
@@ -319,7 +320,7 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
             check_role_name(role)
     except PolicyError as e:
         raise ConfigError(f"--role: {e}") from None
-    if not is_clear_name(name):
+    if not name or name != name.strip():
         raise ConfigError(f"--name: {name!r} must not be empty, or start or end with a space")
     entries = read_tokens_file(path) if path.exists() else []
     if not name.isprintable() or any(entry.name == name for entry in entries):

@@ -40,8 +40,9 @@ def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> 
     """Create or verify a backup.
 
     A backup is a consistent, encrypted copy of a node's store in a single file. The node may be
-    running. Every row is verified before the file gets its final name. If --data_dir is a
-    damaged-N directory, unreadable keys are reported and left out.
+    running. The file has no value that was destroyed before, and every row is verified before it
+    gets its final name. If --data_dir is a damaged-N directory, unreadable keys are reported and
+    left out.
 
     Restoring requires the master key that was in use when the backup was created. Keep that key in
     a separate place.

@@ -14,6 +14,7 @@ comes from such a release, and serves as the ID until `node/credential_upgrade.p
 
 import hashlib
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 
 import msgspec
 
@@ -35,6 +36,7 @@ def static_name(static_id: str) -> str:
     return static_id.partition(_SEPARATOR)[0]
 
 
+@lru_cache(maxsize=1024)  # Lists and adoptions visit every token, and most have the same arguments.
 def read_static_ids(ceilings: RoleSets, parent: str = "") -> tuple[str, ...]:
     """Return the IDs of the static ancestors that stored ceilings and a token's parent name."""
     entries = dict.fromkeys(

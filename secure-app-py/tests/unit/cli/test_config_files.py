@@ -181,16 +181,13 @@ def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, 
 
 
 @pytest.mark.parametrize("name", ["", " ops", "ops "])
-def test_unclear_token_name_is_reported_but_keeps_working(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str
-) -> None:
+def test_unclear_token_name_is_not_created_but_keeps_working(tmp_path: Path, name: str) -> None:
     assert run_command(tmp_path, "token", "bootstrap", "new.json", "--name", name).returncode == 2
     path = tmp_path / "tokens.json"
     path.write_text(json.dumps([{"name": name, "roles": ["admin"], "sha256": "0" * 64}]))
     assert load_tokens(
         config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--tokens_file={path}"], {})
     )
-    assert repr(f"file:{name}") in caplog.text
 
 
 @pytest.mark.parametrize(
