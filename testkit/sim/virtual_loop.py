@@ -200,7 +200,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         with (
             # The nodes would log hundreds of tracebacks, which hide the cause of a failed run.
             mock.patch.object(logging.Logger, "handle"),
-            mock.patch.object(asyncio, "gather", _refuse_to_gather),
+            mock.patch.object(asyncio, "gather", _refuse_to_start),
+            mock.patch.object(asyncio, "create_task", _refuse_to_start),
         ):
             while tasks := self._retained_tasks[closed_count:]:
                 closed_count += len(tasks)
@@ -298,8 +299,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.after_iteration()
 
 
-def _refuse_to_gather(*awaitables: object, **_: object) -> None:
-    """Fail as `gather` does without a running loop, but close the coroutines that it would drop."""
+def _refuse_to_start(*awaitables: object, **_: object) -> None:
+    """Fail as asyncio does without a running loop, but close the coroutines that it would drop."""
     for awaitable in awaitables:
         if isinstance(awaitable, CoroutineType):
             awaitable.close()

@@ -280,7 +280,15 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"master-key", "audit"}, result.stdout
         shutil.copy(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
-        result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key", token=token)
+        doctor_args += ["--master_key_file", "moved.key"]
+        result = await run(tmp_path, *doctor_args, token=token)
+        assert failed_checks(result) == {"master-key", "audit"}, "the old copy is still there"
+        await hardened_cluster.nodes[0].terminate()
+        (tmp_path / "data" / "nodeA" / "master.key").unlink()
+        hardened_cluster.nodes[0].argv.append("--master_key_file=moved.key")
+        hardened_cluster.start(0)
+        await hardened_cluster.wait_linked()
+        result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"audit"}, "the test has only one disk"
         (tmp_path / "server.key").chmod(0o644)
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()

@@ -171,14 +171,12 @@ async def retire_static_token(production: Production, rng: Random) -> None:
 
 
 async def revoke_leaked_token(production: Production, rng: Random) -> None:
-    """Suspend a static token, and replace everything that descends from it."""
+    """Remove a static token, and replace everything that descends from it."""
     store, descendant = production.store, production.store.monitoring_token
-    old, new = await _add_successor(store)
-    async with production.downtime(store):  # The suspension includes the application's AppRole.
-        await _write_static_tokens(store, [{**old, "roles": []}, new])
-        await store.run(f"secure-store token revoke file:{old['name']}")
+    _, new = await _add_successor(store)
+    async with production.downtime(store):  # The application's AppRole ends too.
+        await _write_static_tokens(store, [new])
         await _reissue_approle(store)
-    await _write_static_tokens(store, [new])
     await store.issue_monitoring_token()
     store.revoked_tokens[descendant["accessor"]] = descendant["token"]
 

@@ -15,6 +15,7 @@ async def test_listing_many_tokens_yields_to_event_loop() -> None:
     service = SimpleNamespace(
         view=SimpleNamespace(tokens=SimpleNamespace(by_accessor=tokens)),
         authorizer=SimpleNamespace(allows=lambda *_: True),
+        authenticator=SimpleNamespace(has_token_ended=lambda _: False),
         clock=ClusterClock(),
     )
     context = SimpleNamespace(service=service, principal=None, query=dict, permissions=[])
