@@ -43,8 +43,8 @@ COMMAND_MODULES = {
     "vendor.nodekit.http.errors vendor.nodekit.http.json_body",
     ("message_queue", ("backup", "restore")): "core.backup_records core.delivery.message "
     "core.messages core.operations core.pass_through core.sequence_sets",
-    ("secure_store", ("token",)): "core.access.token_quotas core.access.tokens "
-    "core.keyspace.changes",
+    ("secure_store", ("token",)): "core.access.lineage core.access.token_quotas "
+    "core.access.tokens core.keyspace.changes",
 }
 # The commands that run a node or work on its files. Every other command is checked.
 NODE_COMMANDS = dict.fromkeys(PACKAGES, ("dev", "doctor", "init", "serve", "token")) | {

@@ -29,6 +29,7 @@ INTENDED_CHANGES = {
     ("lock", "GET /locks"): "Locks are sorted by name, which pagination requires.",
     ("lock", "GET /locks?consistency=stale"): "Locks are sorted by name here too.",
     ("secure", "GET /get?key=a/b If-None-Match"): "The status is 304, as HTTP requires.",
+    ("secure", "GET /policies"): "The built-in role `admin` names the verb `destroy`.",
 }
 LONG_KEY = b'"key": "' + b"x" * 257
 # Fields whose values depend on timing. Only their types are compared.

@@ -279,20 +279,21 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         ]
         result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"master-key", "audit"}, result.stdout
-        shutil.copy(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
+        for name in ("moved.key", "mounted.key"):  # The node gets its own copy, to be damaged.
+            shutil.copy(tmp_path / "data" / "nodeA" / "master.key", tmp_path / name)
         doctor_args += ["--master_key_file", "moved.key"]
         result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"master-key", "audit"}, "the old copy is still there"
         await hardened_cluster.nodes[0].terminate()
         (tmp_path / "data" / "nodeA" / "master.key").unlink()
-        hardened_cluster.nodes[0].argv.append("--master_key_file=moved.key")
+        hardened_cluster.nodes[0].argv.append("--master_key_file=mounted.key")
         hardened_cluster.start(0)
         await hardened_cluster.wait_linked()
         result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"audit"}, "the test has only one disk"
         (tmp_path / "server.key").chmod(0o644)
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()
-        result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key", token=token)
+        result = await run(tmp_path, *doctor_args, token=token)
         assert failed_checks(result) == {"audit", "data"} | (
             {"certificate"} if HAS_POSIX_MODES else set()
         )
@@ -305,11 +306,11 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
             return "master key file" in warnings and "tokens file" in warnings
 
         # Only the running node detects these two problems.
-        (tmp_path / "data" / "nodeA" / "master.key").write_text("invalid")
+        (tmp_path / "mounted.key").write_text("invalid")
         tokens_file = tmp_path / "tokens.json"
         tokens_file.write_text(tokens_file.read_text().replace('"admin"', '"admin", "misspelled"'))
         await until(has_both_warnings)
-        result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key")
+        result = await run(tmp_path, *doctor_args)
         assert failed_checks(result) >= {"master-key", "tokens"}
         assert "The master key file" in result.stdout
         assert "The tokens file" in result.stdout
