@@ -81,7 +81,8 @@ async function post(path, fields, signal) {
         preferredIndex = urls.indexOf(copy.url);
         return reply;
       }
-      const isRejection = status >= 400 && status < 500 && ![404, 405, 409].includes(status);
+      const isClientError = status >= 400 && status < 500 && ![404, 405, 409].includes(status);
+      const isRejection = isClientError && (reply.error || [401, 403].includes(status));
       if (status < 500) wrongUrls.add(copy.url);
       if (isRejection || signal.aborted || urls.every((url) => wrongUrls.has(url))) {
         throw new Error(`${copy.url}${path} failed with HTTP ${status}: ${text}`);

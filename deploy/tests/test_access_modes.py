@@ -143,7 +143,7 @@ async def test_node_refuses_to_start_or_keeps_the_promise_of_its_mode(service, s
     try:
         cluster.start(0)
         await cluster.ready(0)
-        assert f"{mode} mode: " in cluster.nodes[0].output()
+        await cluster.nodes[0].wait_log(f"{mode} mode: ")
         async with cluster.client(0) as client:
             replies = await client.post(*WRITES[service]), await client.get(READS[service])
         for reply in replies:

@@ -27,6 +27,8 @@ def behind_nat(root):
     with pytest.MonkeyPatch.context() as patch:
         for prefix in ("LOCK_MANAGER", "MESSAGE_QUEUE", "MESI_CACHE", "SECURE_STORE_NODE"):
             patch.setenv(f"{prefix}_BEHIND_NAT", "yes")
+        # No node of a strict pair is safe to stop.
+        patch.setenv("SECURE_STORE_NODE_REPLICATION", "available")
         patch.setenv("SECURE_STORE_TOKEN", TOKEN)
         patch.setenv("SECURE_STORE_CERT", str(root / "secure" / "server.crt"))
         yield

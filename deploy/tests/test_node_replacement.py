@@ -170,9 +170,10 @@ async def test_cache_client(tmp_path):
 
 async def test_store_client_and_watch(tmp_path):
     def flags(view):
+        common = [f"--addr={view.bind()}", "--replication=available"]
         if view.index:
-            return [f"--addr={view.bind()}", f"--primary=https://{view.real(view.index - 1)}"]
-        return [f"--addr={view.bind()}", f"--replica=https://{view.real(1)}"]
+            return [*common, f"--primary=https://{view.real(view.index - 1)}"]
+        return [*common, f"--replica=https://{view.real(1)}"]
 
     async def is_in_step(index):
         return (await get(cluster, index, "/replication")).get("in_step")
@@ -183,6 +184,7 @@ async def test_store_client_and_watch(tmp_path):
 
     options = {"scheme": "https", "headers": {"Authorization": f"Bearer {ADMIN_TOKEN}"}}
     with create_cluster("secure-app-py/main.py", flags, tmp_path, **options) as cluster:
+        cluster.start(1)
         await cluster.ready(0)
         arguments = {"tls": Trust(cert=tmp_path / "server.crt"), "timeout": 60}
         async with (
@@ -190,7 +192,7 @@ async def test_store_client_and_watch(tmp_path):
             SecureClient(cluster.url(0), ADMIN_TOKEN, **arguments) as watcher,
             aclosing(watcher.watch("")) as changes,
         ):
-            await store.set("first", True)  # The first write starts the cluster.
+            await store.set("first", True)
             watch = asyncio.create_task(wait_for_last_change())
             for new in range(1, NODES):
                 if new > 1:  # The primary needs the new address of its replica.
@@ -198,7 +200,7 @@ async def test_store_client_and_watch(tmp_path):
                     await node.terminate()
                     node.argv = [*node.argv[:-1], f"--replica={cluster.url(new)}"]
                     cluster.start(new - 1)
-                cluster.start(new)
+                    cluster.start(new)
                 await until(lambda new=new: is_in_step(new))
                 await until(lambda new=new: knows(watcher._session._group.nodes, cluster.url(new)))
                 await store.set("node", new - 1)

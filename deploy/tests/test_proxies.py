@@ -1,6 +1,7 @@
 """All four services behind real nginx and HAProxy, with the configurations in deploy/."""
 
 import asyncio
+import hashlib
 import json
 import os
 import re
@@ -29,13 +30,14 @@ from testkit.browser import Visitor
 from testkit.cluster import until
 from testkit.cluster.ports import free_port
 from testkit.fixtures.clusters import LiveCluster
-from testkit.fixtures.services import LAYOUTS, TOKEN
+from testkit.fixtures.services import LAYOUTS
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 
 DEPLOY = Path(__file__).parents[1]
 SERVICES = ("lock", "queue", "cache", "secure")  # In the order of the configurations' subnets.
+TOKEN = "an-admin-token-for-the-store"
 NAMES = ("eu/orders", "billing/messages", "a/subscriptions/b", "/a//b/", "a/../b", "é/%2F ?#+")
 NGINX_MAIN = """daemon off; master_process off; pid nginx.pid; events {}
 http {
@@ -69,7 +71,15 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def clusters(root: Path, long_timeouts: None) -> Iterator[list[LiveCluster]]:
+    """Start the services in modes that accept proxied requests."""
+    digest = hashlib.sha256(TOKEN.encode()).hexdigest()
+    tokens = [{"name": "ops", "roles": ["admin"], "sha256": digest}]
+    (root / "tokens.json").write_text(json.dumps(tokens))
     with ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        for prefix in ("LOCK_MANAGER", "MESSAGE_QUEUE", "MESI_CACHE"):
+            patch.setenv(f"{prefix}_INSECURE", "yes")
+        patch.setenv("SECURE_STORE_NODE_TOKENS_FILE", str(root / "tokens.json"))
         started = []
         for name in SERVICES:
             (root / name).mkdir()

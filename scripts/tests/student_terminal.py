@@ -50,7 +50,9 @@ class Terminal(ExitStack):
         if self.service == "cache":
             others = [f"http://{peer}" for peer in peers if peer != self.addresses[node]]
             return flags | {"peers": ",".join(others) or None}
-        return flags | {"replica": f"https://{peers[1]}" if node == 0 and self.size > 1 else None}
+        if self.size == 1:
+            return flags | {"peers": peers[0]}
+        return flags | {"replica": f"https://{peers[1]}" if node == 0 else None}
 
     def argv(self, *arguments: str) -> list[str]:
         return [sys.executable, str(ROOT / MAIN_FILES[self.service]), *arguments]

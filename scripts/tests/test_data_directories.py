@@ -89,7 +89,8 @@ async def test_tools_work_alike_in_all_services(service, tmp_path):
     async def find_cluster_id() -> str | None:
         return (await send(cluster, 1, "/status"))["directory"]["cluster_id"]
 
-    async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
+    env = {"SECURE_STORE_NODE_REPLICATION": "available"}  # A strict pair is never safe to stop.
+    async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path, env) as cluster:
         node, directory, name = (
             cluster.nodes[1],
             cluster.views[1].data_dir,

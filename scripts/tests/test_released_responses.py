@@ -100,7 +100,8 @@ async def wait_until_settled(service: str, cluster: Cluster) -> None:
 @pytest.mark.parametrize("service", MAIN_FILES)
 async def test_responses_are_compatible_with_first_release(service: str, tmp_path: Path) -> None:
     recorded = json.loads(RESPONSES_FILE.read_text(encoding="utf-8"))[service]
-    async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
+    env = {"SECURE_STORE_NODE_REPLICATION": "available"}  # The recorded pair has this mode.
+    async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path, env) as cluster:
         await wait_until_settled(service, cluster)
         current = await send_requests(service, cluster)
     problems = {}

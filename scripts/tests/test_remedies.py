@@ -79,10 +79,6 @@ def unprepared_directory(terminal):
 @mistake()
 def wrong_directory(terminal):
     terminal.size = 1
-    if terminal.service == "secure":  # A single store has no cluster until its first write.
-        terminal.start()
-        write_secret(terminal, 0)
-        terminal.stop()
     terminal.use_cluster()
     output = terminal.run(terminal.argv("doctor", "--data_dir", "data"), exit_code=2)
     assert "intact" in terminal.follow(output, "doctor")
@@ -340,12 +336,18 @@ def primary_stays_down(terminal):
     terminal.use_cluster()
     terminal.start(1)
     terminal.follow(terminal.wait_for(1, "promote"), "promote")
+    terminal.wait_for(1, "empty replacement")
+    terminal.delete(0)
+    terminal.start(0)
     write_secret(terminal, 1)
 
 
 @mistake("secure")
-def replica_receives_the_first_write(terminal):
+def single_node_gains_a_replica(terminal):
     terminal.start(1)
+    peers = re.search(r"--peers=(\S+)", terminal.wait_for(1, "new single node"))[1]
+    terminal.stop(1)
+    terminal.start(1, peers=peers)
     write_secret(terminal, 1)
     terminal.start(0)
     message = terminal.wait_for(0, "already a primary")
@@ -358,7 +360,7 @@ def replica_receives_the_first_write(terminal):
 def renamed_primary(terminal):
     terminal.use_cluster()
     terminal.start(0, id="renamed")
-    terminal.wait_until_ready(0)
+    terminal.wait_for(0, "Start that node")
     terminal.start(1)
     assert FRESH_START in terminal.wait_for(0, "--id=node0")
     terminal.stop(0)
@@ -372,7 +374,7 @@ def copy_without_its_peer(terminal):
     shutil.copytree(terminal.path(0), terminal.directory / "copy")
     terminal.start(0, dataDir="copy")
     terminal.follow(wait_for_log(terminal, 0, "promote"), "promote")
-    write_secret(terminal, 0)
+    terminal.wait(lambda: terminal.request(0, "/list")[0] == 200)
 
 
 @mistake("secure")

@@ -28,7 +28,8 @@ class Pair(CLUSTER_TYPES["secure"]):
     """A store whose nodes do not use the witness."""
 
     def _flags(self, index: int) -> list[str]:
-        return [flag for flag in super()._flags(index) if not flag.startswith("--witness")]
+        flags = [flag for flag in super()._flags(index) if not flag.startswith("--witness")]
+        return flags if index == WITNESS else [*flags, "--replication=available"]
 
     async def wait_safe_to_stop(self, index: int) -> None:
         """Make a node the replica, because the primary is never safe to stop."""

@@ -63,7 +63,7 @@ LESSON_RESULTS = {
     "roles": r"(?s)401.*db-password +200.*master-key +403.*smtp +200: OK +403.*salaries +403",
     "audit": r"(?s)exit code 0.*exit code 10.*exit code 11",
     "encryption": r"guest/password +\w+ +error",
-    "pair": r"(?s)degraded=False.*degraded=True.*still has: Balikpapan.*set: fails",
+    "pair": r"(?s)set: 200.*set: fails.*value: Balikpapan.*set: fails",
 }
 
 

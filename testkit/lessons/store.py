@@ -34,7 +34,7 @@ def _outcome(operation: Callable[[], object]) -> str:
     except Refused as error:
         return str(error)
     except Unavailable:
-        return "fails: no node is the primary"
+        return "fails: no node can commit the write"
     return "200: OK"
 
 
@@ -159,16 +159,16 @@ def lose_primary() -> None:
     with temporary_cluster("secure") as (cluster, directory):
         trust = Trust(cert=directory / "server.crt")
         with SecureClient(cluster.urls[1], TOKEN, tls=trust, timeout=3, read_from="any") as replica:
-            with _connect(cluster, directory) as client:
+            with SecureClient(cluster.urls[0], TOKEN, tls=trust, timeout=3) as client:
                 explain("nodeA is the primary. A write is committed when both nodes have it.")
-                show(f"set: degraded={client.set('city', 'Balikpapan').degraded}")
+                show(f"set: {_outcome(partial(client.set, 'city', 'Balikpapan'))}")
                 step(
-                    "The link between the nodes is cut. nodeA continues alone, and reports that "
-                    "the write has only one copy. nodeB receives nothing from nodeA."
+                    "The link between the nodes is cut. nodeA acknowledges no write, because only "
+                    "one disk would have it. nodeB receives nothing from nodeA."
                 )
                 cluster.partition("nodeB")
-                show(f"set: degraded={client.set('city', 'Samarinda').degraded}")
-                show(f"nodeB still has: {replica.get('city').value}")
+                show(f"set: {_outcome(partial(client.set, 'city', 'Samarinda'))}")
+                show(f"nodeB has the last acknowledged value: {replica.get('city').value}")
             step(
                 "Now nodeA crashes. For nodeB, nothing changes: it still receives nothing. If "
                 "it promoted itself on silence, the previous step would have created two primaries."

@@ -50,14 +50,13 @@ def availability(state: PairState, now_ms: int) -> Availability:
 def describe_availability(state: PairState, config: Config, now_ms: int) -> str:
     """Return the reason for a 503 from a node whose data cannot be served."""
     current = availability(state, now_ms)
-    if current is not Availability.EMPTY:
-        return current.value
+    reason: str = current.value
     if state.can_bootstrap:
         return "waiting for the witness, which must confirm that the cluster is new"
-    if config.initial_role is not Role.UNJOINED:
-        return current.value
-    address = config.url.removeprefix("https://")
-    return f"{current.value}. If it is a new single node, restart it with --peers={address}"
+    if current is Availability.EMPTY and config.initial_role is Role.UNJOINED:
+        address = config.url.removeprefix("https://")
+        return f"{reason}. If it is a new single node, restart it with --peers={address}"
+    return reason
 
 
 def explain_missing_replica(state: PairState, config: Config) -> str:
