@@ -259,7 +259,7 @@ class QueueNode:
         return [
             *self.directory.warnings(),
             *self.disk.warnings(),
-            *self.memory.warnings(leader.machine for leader in self.leaders.values()),
+            *self.memory.warnings(),
             *self.links.peer_warnings(),
         ]
 

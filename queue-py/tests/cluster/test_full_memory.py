@@ -74,10 +74,11 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             assert (forwarded.status, "retry-after" in forwarded.headers) == (429, True)
 
             [warning] = (await get(client, "/readyz")).json["warnings"]
-            assert "the queue 'full'" in warning
+            assert "Messages use" in warning
+            assert "full" not in warning  # This route needs no token, so it names no queue.
             metrics = (await get(client, "/metrics")).json
             assert metrics["memory_used_bytes"] > metrics["memory_limit_bytes"] == LIMIT_BYTES
-            await cluster.nodes[owner].wait_log("the queue 'full'")
+            await cluster.nodes[owner].wait_log("Messages use")
 
             # Ack, nack and extend still work, and so does an ack that fetches the next message.
             to_ack, to_nack, to_extend = leased[:3]

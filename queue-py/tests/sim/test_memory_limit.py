@@ -31,8 +31,7 @@ def limit_memory(cluster: ScriptedCluster) -> MemoryBudget:
 
 
 def warnings(cluster: ScriptedCluster) -> str:
-    node = cluster.machines[0].node
-    return "".join(node.memory.warnings(leader.machine for leader in node.leaders.values()))
+    return "".join(cluster.machines[0].node.memory.warnings())
 
 
 async def fill(cluster: ScriptedCluster, op: Produce | Publish) -> int:
@@ -54,7 +53,7 @@ def test_only_the_large_queue_is_rejected(tmp_path: Path, fields: dict[str, Any]
             await cluster.call(Subscribe("topic", queue))
         assert not warnings(cluster)
         await fill(cluster, Produce("large", (NewMessage(b"0", **fields),) * 100))
-        assert "the queue 'large'" in warnings(cluster)
+        assert "Messages use" in warnings(cluster)
 
         for number, kind in enumerate(KINDS):
             await cluster.produce("small", number, **kind)
@@ -75,13 +74,14 @@ def test_only_the_large_queue_is_rejected(tmp_path: Path, fields: dict[str, Any]
     run_script(tmp_path, script, nodes=1)
 
 
-def test_topic_with_a_stalled_subscriber_is_rejected_and_named(tmp_path: Path) -> None:
+def test_topic_with_a_stalled_subscriber_is_rejected_and_not_named(tmp_path: Path) -> None:
     async def script(cluster: ScriptedCluster) -> None:
         limit_memory(cluster)
         await cluster.configure("full", max_length=1)
-        await cluster.call(Subscribe("topic", "full"))
-        await fill(cluster, Publish("topic", (Publication(NewMessage(b"0")),) * 500))
-        assert "the topic 'topic'" in warnings(cluster)
+        await cluster.call(Subscribe("payroll", "full"))
+        await fill(cluster, Publish("payroll", (Publication(NewMessage(b"0")),) * 500))
+        assert "Messages use" in warnings(cluster)
+        assert "payroll" not in warnings(cluster)  # /readyz needs no token.
         await cluster.produce("other", 0)
 
     run_script(tmp_path, script, nodes=1)
@@ -125,7 +125,8 @@ def test_deleted_queues_cause_a_warning_but_no_rejection(tmp_path: Path) -> None
         assert memory.used > CEILING_FACTOR * memory.limit
         assert "restart the nodes" in warnings(cluster)
         assert await fill(cluster, Produce("jobs", (NewMessage(b"0", group_id="g"),) * 10)) > 1
-        assert "the queue 'jobs'" in warnings(cluster)
+        assert "Messages use" in warnings(cluster)
+        assert "jobs" not in warnings(cluster)
 
     run_script(tmp_path, script, nodes=1)
 

@@ -3,10 +3,12 @@
 import asyncio
 import hashlib
 import json
+import re
 from collections.abc import Iterator
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import boto3
@@ -111,6 +113,35 @@ def test_listings_show_only_permitted_names(cluster: Cluster) -> None:
         assert ("shop-a" in text, "bank" in text) == (True, False), path
     _, page = call(cluster, "shop", "GET", "/queues?most=1")
     assert ([row["queue"] for row in page["queues"]], page["next"]) == (["shop-a"], "shop-a")
+
+
+def test_responses_without_a_token_reveal_no_name(cluster: Cluster) -> None:
+    """The responses do not depend on whether the queue or topic in a request exists."""
+
+    def fetch(path: str) -> tuple[int, str]:
+        try:
+            response = urlopen(cluster.urls[0] + path, timeout=DEADLINE_S)  # noqa: S310
+        except HTTPError as error:
+            response = error
+        with response:
+            return response.status, re.sub(
+                "<RequestId>.*</RequestId>", "", response.read().decode()
+            )
+
+    for path in ("/healthz", "/readyz", "/", "/docs", "/openapi.json"):
+        status, text = fetch(path)
+        assert (status, "bank" in text) == (200, False), path
+    for path in ("/status", "/metrics", "/nodes", "/overview", "/ring", "/events", "/topics"):
+        assert fetch(path)[0] == 401, path
+    for template in (
+        "/queues/{}",
+        "/topics/{}",
+        "/consume?queue={}&forward=false",
+        "/?Action=ListQueues&QueueNamePrefix={}",
+        "/?Action=GetQueueUrl&QueueName={}",
+        "/000000000000/{}?Action=GetQueueAttributes",
+    ):
+        assert fetch(template.format("bank")) == fetch(template.format("none")), template
 
 
 async def test_message_of_another_queue_cannot_be_settled_by_its_id(cluster: Cluster) -> None:

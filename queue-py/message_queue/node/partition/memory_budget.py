@@ -2,12 +2,10 @@
 
 import platform
 import sys
-from collections.abc import Iterable
 from contextlib import suppress
 from importlib import import_module
 
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 
 METADATA_FACTOR = 2
 """The extra allowance for state that cannot be evicted, as a multiple of `--memory_bytes`."""
@@ -87,8 +85,8 @@ class MemoryBudget:
             CEILING_FACTOR * self.limit - message_bytes
         )
 
-    def warnings(self, machines: Iterable[PartitionMachine]) -> list[str]:
-        """Return the warnings for `/readyz`, given the partitions that this node leads."""
+    def warnings(self) -> list[str]:
+        """Return the warnings for `/readyz`. That route needs no token, so they name no queue."""
         if self.used <= WARNING_FRACTION * self.limit:
             return []
         if (message_bytes := self.used - self._settings_bytes) <= WARNING_FRACTION * self.limit:
@@ -97,17 +95,8 @@ class MemoryBudget:
                 "memory limit. To free the settings of deleted queues, restart the nodes one at a "
                 "time."
             ]
-        sizes = (
-            (machine.pinned_bytes(name), name)
-            for machine in machines
-            for name in machine.queues.table.by_name
-        )
-        text = (
-            f"Messages use {message_bytes / self.limit:.0%} of this node's memory limit. "
-            "Above the limit, its largest queues reject new messages."
-        )
-        size, name = max(sizes, default=(0, ""))
-        if size:
-            kind = "topic" if name.startswith(TOPIC_LOG_PREFIX) else "queue"
-            text += f" The largest is the {kind} {name.removeprefix(TOPIC_LOG_PREFIX)!r}."
-        return [f"{text} Consume or purge the backlog, or raise --memory_bytes."]
+        return [
+            f"Messages use {message_bytes / self.limit:.0%} of this node's memory limit. Above the "
+            "limit, its largest queues reject new messages. Find the backlog with `message-queue "
+            "queues` and `message-queue topics`. Consume or purge it, or raise --memory_bytes."
+        ]
