@@ -175,10 +175,10 @@ async def drain(
             status, response_body = await client.get(b"/consume?queue=depth&max=%d" % batch_size)
             if status == 204:
                 return
-            ids = [message["id"] for message in json.loads(response_body)["messages"]]
-            status, response_body = await client.post(
-                b"/ack", json.dumps({"message_ids": ids}).encode()
-            )
+            messages = json.loads(response_body)["messages"]
+            ids = [message["id"] for message in messages]
+            ack = {"message_ids": ids, "receipts": [message["receipt"] for message in messages]}
+            status, response_body = await client.post(b"/ack", json.dumps(ack).encode())
             assert status == 200, (status, response_body)
             consumed += len(ids)
 

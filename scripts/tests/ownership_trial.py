@@ -97,7 +97,7 @@ class Trial:
         self.directory.mkdir()
         self.journal = self.directory / "journal"
         self.journal.touch()
-        self.first = self.message_id = None
+        self.first = None
         self._is_pid_1 = False
         site.trials.append(self)
         site.processes.callback(self.touch, "finish")  # This also ends the workers' children.
@@ -139,7 +139,7 @@ class Trial:
         else:
             if not isinstance(program, tuple):  # A message's TTL must not pass during the start.
                 await until((self.directory / "subscribing").exists, "the first worker subscribes")
-            self.message_id = await self.produce(**message)
+            await self.produce(**message)
             await self.produce()
         await until(self.steps, "the first worker works")
 
@@ -161,7 +161,7 @@ class Trial:
 
     async def produce(self, **fields):
         message = {"queue": self.name, "body": "job", "group_id": "order", **fields}
-        return (await self.site.send("/produce", message))["id"]
+        await self.site.send("/produce", message)
 
     def send_signal(self, number):
         with suppress(psutil.NoSuchProcess):

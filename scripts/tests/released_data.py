@@ -53,7 +53,7 @@ async def write_messages(cluster):
     for expected in ("urgent", "acknowledged"):
         message = await send(cluster, 0, "/consume?queue=jobs")
         assert message["body"] == expected
-        await send(cluster, 0, "/ack", {"message_id": message["id"]})
+        await send(cluster, 0, "/ack", {"message_id": message["id"], "receipt": message["receipt"]})
 
 
 async def check_messages(cluster):

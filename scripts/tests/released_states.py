@@ -95,6 +95,12 @@ async def receive(cluster: Cluster, queue: str, options: str = "") -> Any:
     return await until(partial(send, cluster, 0, path), f"a message in {queue}")
 
 
+async def settle(cluster: Cluster, path: str, message: Any, **fields: object) -> None:
+    """Ack or nack a delivery with its receipt."""
+    lease = {"message_id": message["id"], "receipt": message["receipt"]}
+    await send(cluster, 0, path, lease | fields)
+
+
 class QueueState:
     """Ready, delayed, leased, acknowledged and dead messages, queue settings and a topic."""
 
@@ -116,14 +122,14 @@ class QueueState:
     async def write(self, cluster: Cluster) -> None:
         for body in ("acknowledged", "acknowledged later", *VALUES):
             await self.produce(cluster, "jobs", body, headers={"a": "b"}, ttl_ms=HOUR_MS)
-        await send(cluster, 0, "/ack", {"message_id": (await receive(cluster, "jobs"))["id"]})
+        await settle(cluster, "/ack", await receive(cluster, "jobs"))
         self.unacknowledged_id = (await receive(cluster, "jobs"))["id"]
         await self.produce(cluster, "jobs", "expired", ttl_ms=1)
         await self.produce(cluster, "jobs", "delayed", delay_ms=HOUR_MS)
 
         await send(cluster, 0, "/queues/failing", {"max_deliveries": 1}, method="PUT")
         await self.produce(cluster, "failing", "dead")
-        await send(cluster, 0, "/nack", {"message_id": (await receive(cluster, "failing"))["id"]})
+        await settle(cluster, "/nack", await receive(cluster, "failing"))
         await until(partial(self.has_dead_letter, cluster), "the dead letter")
         if self.has_topics:
             subscription = {"filter": {"kind": "refund"}}
@@ -135,6 +141,7 @@ class QueueState:
         return any(queue["queue"] == "failing.dead" and queue["ready"] for queue in queues)
 
     async def write_more(self, cluster: Cluster) -> None:
+        # A message without a group needs no receipt, and its lease may have ended by now.
         await send(cluster, 0, "/ack", {"message_id": self.unacknowledged_id})
         await self.produce(cluster, "jobs", "urgent", priority=9, headers={"a": "b"})
         for queue in self.LATE_QUEUES:
@@ -160,7 +167,7 @@ class QueueState:
         assert (await send(cluster, 0, "/queues/failing"))["settings"]["max_deliveries"] == 1
         dead_letter = await receive(cluster, "failing.dead")
         assert (dead_letter["body"], dead_letter["source"]) == ("dead", "failing")
-        await send(cluster, 0, "/ack", {"message_id": dead_letter["id"]})
+        await settle(cluster, "/ack", dead_letter)
         await self.produce(cluster, "jobs", "new")
         assert (await receive(cluster, "jobs"))["body"] == "new"
         if self.has_topics:

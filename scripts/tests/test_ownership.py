@@ -186,11 +186,6 @@ async def purge(trial):
 
 
 @for_each_trial
-async def nack_without_receipt(trial):
-    await trial.site.send("/nack", {"message_id": trial.message_id})
-
-
-@for_each_trial
 async def change_settings_and_redrive(trial):
     settings = {"visibility_ms": 100, "max_deliveries": 1, "retention_ms": 3_600_000}
     await trial.site.send(f"/queues/{trial.name}", settings, method="PUT")
@@ -302,7 +297,6 @@ CASES = {
     "queue/offline": Case("block", drop_packets, EXPIRES, failed_in_0_7=True),
     "queue/revoked-token": Case("block", revoke_token, EXPIRES, failed_in_0_7=True),
     "queue/purge": Case("block", purge, OVERRULED),
-    "queue/nack-without-receipt": Case("block", nack_without_receipt, OVERRULED),
     "queue/full-stop": Case("block", restart_all_nodes, MAY_BE_OVERRULED),
     "queue/restarted-majority": Case("block", restart_a_majority, MAY_BE_OVERRULED),
     "queue/restore": Case("block", restore, OVERRULED, before=back_up),

@@ -3,6 +3,11 @@
 The IDs in one request can belong to different partitions. This module groups them by partition,
 sends the groups concurrently, and combines the results into one response.
 
+Only a leader knows whether a message has a group, and so whether its ack needs a receipt. It
+rejects a whole operation if such a receipt is missing. A request that omits receipts therefore
+shares no operation with other requests. If it spans partitions, a dry run comes first, so that a
+rejected request changes nothing.
+
 A consumer that waits for the response to each ack costs the leader one read and one write per
 message. The kernel then takes a fifth of the leader's time, and leasing and rendering the next
 message about as much. RabbitMQ does not confirm acks, so its consumers transfer several messages
@@ -15,10 +20,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from message_queue.api import frames
 from message_queue.api.frames import AckItem
 from message_queue.api.responses import ONE_ACKED, error_response
+from message_queue.api.schemas import AckFields
 from message_queue.api.service import Service
 from message_queue.core.ids import message_id, parse_batch_receipt, parse_id, parse_ids
 from message_queue.core.operations import (
@@ -88,12 +95,10 @@ class PendingAck(msgspec.Struct, eq=False):
             self.done(SINGLE_ACK_RESPONSES[status])
 
 
-type _PartitionGroup = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
-"""The acks for one partition, as three parallel lists.
-
-The lists hold the log sequence numbers (LSNs), the receipts, and the *slots*. A slot is the request
-that contains a message ID, and the index of that ID in the request.
-"""
+type _Slots = list[tuple[PendingAck, int]]
+"""For each message of an operation, the request that contains its ID, and its index there."""
+type _PartitionGroup = tuple[list[int], list[str | None], _Slots]
+"""The acks for one partition: parallel lists of log sequence numbers (LSNs), receipts and slots."""
 
 
 def settle(
@@ -111,6 +116,43 @@ def settle(
         operation = Settle(parsed[0], (parsed[1],), (ack.receipts[0],), queues=ack.queues)
         service.begin(operation, partial(_on_single_result, ack, metrics), forward)
         return
+
+    def send(operations: list[tuple[Settle, _Slots]]) -> None:
+        for operation, slots in operations:
+            service.begin(operation, partial(_on_results, slots, metrics), forward)
+
+    send(_build_operations([ack for ack in acks if None not in ack.receipts]))
+    for ack in [ack for ack in acks if None in ack.receipts]:
+        operations = _build_operations([ack])
+        if len(operations) <= 1:
+            send(operations)
+            continue
+        dry_run = _DryRun(len(operations), partial(send, operations), ack.done)
+        for operation, _ in operations:
+            service.begin(replace(operation, is_dry_run=True), dry_run.on_response, forward)
+
+
+class _DryRun(msgspec.Struct):
+    """The check of a request by several leaders. Exactly one of the two callbacks is called."""
+
+    remaining: int
+    """The number of leaders that have not accepted their part. It stays positive after an error."""
+    on_accepted: Callable[[], None]
+    on_rejected: Callable[[Response], None] | None
+    """None after it has been called."""
+
+    def on_response(self, response: Response) -> None:
+        if response.status == 200:
+            self.remaining -= 1
+            if not self.remaining:
+                self.on_accepted()
+        elif self.on_rejected is not None:
+            on_rejected, self.on_rejected = self.on_rejected, None
+            on_rejected(response)
+
+
+def _build_operations(acks: list[PendingAck]) -> list[tuple[Settle, _Slots]]:
+    """Group acks into operations. An ID that no node can have issued receives its status now."""
     groups: dict[tuple[int, QueuePatterns], _PartitionGroup] = defaultdict(lambda: ([], [], []))
     parsed_ids = iter(parse_ids([id_text for ack in acks for id_text in ack.ids]))
     for ack in acks:
@@ -124,13 +166,13 @@ def settle(
             lsns.append(lsn)
             receipts.append(receipt)
             slots.append((ack, index))
+    operations = []
     for (partition, queues), (lsns, receipts, slots) in groups.items():
-        while lsns:
-            operation = Settle(
-                partition, tuple(lsns[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]), queues=queues
-            )
-            service.begin(operation, partial(_on_results, slots[:MAX_BATCH], metrics), forward)
-            del lsns[:MAX_BATCH], receipts[:MAX_BATCH], slots[:MAX_BATCH]
+        for start in range(0, len(lsns), MAX_BATCH):
+            part = slice(start, start + MAX_BATCH)
+            operation = Settle(partition, tuple(lsns[part]), tuple(receipts[part]), queues=queues)
+            operations.append((operation, slots[part]))
+    return operations
 
 
 def _on_single_result(ack: PendingAck, metrics: Metrics, response: Response) -> None:
@@ -141,8 +183,8 @@ def _on_single_result(ack: PendingAck, metrics: Metrics, response: Response) -> 
         _on_results([(ack, 0)], metrics, response)
 
 
-def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, response: Response) -> None:
-    """Distribute a leader's results to the requests in `slots` (see `_PartitionGroup`).
+def _on_results(slots: _Slots, metrics: Metrics, response: Response) -> None:
+    """Distribute a leader's results to the requests in `slots`.
 
     This must not raise, because the leader calls it while it completes a whole batch.
     """
@@ -163,26 +205,27 @@ def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, response:
         ack.set_status(index, MOVED if position in moved else result.statuses[position])
 
 
-def pending_ack_from_item(
-    item: AckItem, done: Callable[[Response], None], queues: QueuePatterns
+def build_pending_ack(
+    fields: AckFields, done: Callable[[Response], None], queues: QueuePatterns
 ) -> PendingAck:
-    """Convert a stream ack that lists message IDs. Raise `ApiError` (400) if it is invalid."""
-    if item.message_ids is None:
-        if item.message_id is None:
+    """Convert an ack that lists message IDs. Raise `ApiError` (400) if it is invalid."""
+    if fields.message_ids is None:
+        if fields.message_id is None:
             raise ApiError(400, "Missing field", field="message_id")
-        if item.receipts is not None:
+        if fields.receipts is not None:
             raise ApiError(400, "Invalid field", field="receipts", detail="Requires message_ids")
-        return PendingAck((item.message_id,), (item.receipt,), False, done, queues=queues)
-    if item.message_id is not None or item.receipt is not None:
-        field = "message_id" if item.message_id is not None else "receipt"
-        raise ApiError(
-            400, "Invalid field", field=field, detail="Cannot be combined with message_ids"
-        )
-    receipts = item.receipts or [None] * len(item.message_ids)
-    if len(receipts) != len(item.message_ids):
+        return PendingAck((fields.message_id,), (fields.receipt,), False, done, queues=queues)
+    if fields.message_id is not None:
+        detail = "Cannot be combined with message_id"
+        raise ApiError(400, "Invalid field", field="message_ids", detail=detail)
+    if fields.receipt is not None:
+        detail = "Requires a single message_id. With message_ids, send receipts"
+        raise ApiError(400, "Invalid field", field="receipt", detail=detail)
+    receipts = fields.receipts or [None] * len(fields.message_ids)
+    if len(receipts) != len(fields.message_ids):
         detail = "Expected one receipt for each of message_ids"
         raise ApiError(400, "Invalid field", field="receipts", detail=detail)
-    return PendingAck(item.message_ids, receipts, True, done, queues=queues)
+    return PendingAck(fields.message_ids, receipts, True, done, queues=queues)
 
 
 def parse_delivery_ack(item: AckItem, queues: QueuePatterns) -> SettleRuns:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from message_queue.api.schemas import (
+    AckFields,
     ExtendBody,
     IdText,
     NackBody,
@@ -46,8 +47,8 @@ and `retry_after_s` where it applies. An item without a `cid` gets a response on
 `"cid":null`.
 
 * `produce`, `publish`, `nack` and `extend` work like the HTTP routes.
-* `ack` works like POST /ack. With `message_ids`, it also accepts `receipts`, one for each ID. With
-  `"more":true`, the node waits up to 3 ms for an ack without it, and stores them all in one commit.
+* `ack` works like POST /ack, without `next`. With `"more":true`, the node waits up to 3 ms for an
+  ack without it, and stores them all in one commit.
 * `release` (`message_id`, `receipt`) returns an unprocessed message without counting an attempt.
 * `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`, `consumer?`) starts a
   subscription. Deliveries arrive as `{"subscription": cid, "messages": […]}`, with messages in the
@@ -110,15 +111,11 @@ class PublishItem(
 
 
 @final
-class AckItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="ack"):
-    """An ack request, with the fields of `POST /ack` and one optional receipt per message ID."""
+class AckItem(AckFields, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="ack"):
+    """An ack request, with the fields of `POST /ack` other than `next`."""
 
-    message_id: IdText | None = None
-    message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
-    receipt: ReceiptText | None = None
-    receipts: Annotated[list[ReceiptText | None], Meta(max_length=MAX_BATCH)] | None = None
     delivery: DeliveryReceipt | None = None
-    """The receipt of a whole delivery. It replaces all the fields above."""
+    """The receipt of a whole delivery. It replaces the IDs and their receipts."""
     more: bool = False
     """Whether the client continues to work, so that this ack may wait briefly for the next ones."""
     cid: Cid | None = None

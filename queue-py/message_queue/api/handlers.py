@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 
 from message_queue.api.access import UNLIMITED, Access, Scope
-from message_queue.api.acks import PendingAck, settle
+from message_queue.api.acks import build_pending_ack, settle
 from message_queue.api.rendering import encode_json_list
 from message_queue.api.schemas import (
     ConsumeQuery,
@@ -132,15 +132,14 @@ class Handlers:
 
     def ack(self, request: Request) -> None:
         """Handle `POST /ack`, and then consume if the request has a `next` field."""
-        body, ids = parse_ack(request.body)
+        body = parse_ack(request.body)
         forward = read_forward(request)
         scope = self._access.scope(request.headers)
         if body.next is not None:
             self._mark_waiting(request, scope.require(body.next.queue))
-        statuses: dict[int, int] = {}
 
         def on_acked(response: Response) -> None:
-            if body.next is not None and set(statuses.values()) == {200}:
+            if body.next is not None and set(pending.statuses.values()) == {200}:
                 # Defer the consume, because the leader is still completing its batch.
                 operation = parse_consume(body.next, consumer_name(request.headers, request.remote))
                 consume_next = partial(self._deliver_or_wait, operation, forward)
@@ -148,16 +147,8 @@ class Handlers:
             else:
                 respond_safely(request, response)
 
-        is_batch = body.message_ids is not None
-        pending = PendingAck(
-            ids,
-            [body.receipt] * len(ids),
-            is_batch,
-            on_acked,
-            statuses,
-            request.request_id,
-            scope.patterns,
-        )
+        pending = build_pending_ack(body, on_acked, scope.patterns)
+        pending.request_id = request.request_id
         settle([pending], self._service, self._metrics, forward)
 
     async def stream(self, request: web.BaseRequest) -> web.StreamResponse:

@@ -19,6 +19,7 @@ from message_queue.core.delivery.results import (
     Configured,
     InvalidField,
     LeaseVerdict,
+    MissingReceipt,
     NoSuchQueue,
     NoSuchTopic,
     Outcome,
@@ -38,6 +39,11 @@ from message_queue.core.ids import lsn_to_wire, message_id
 from message_queue.core.operations import AckStatuses, Extend, Nack, Response, SettledRuns
 
 # Errors
+
+RECEIPT_REMEDY: Final = (
+    "A nack, an extension and the ack of a grouped message need the `receipt` that came with the "
+    "delivery. Send it with `message_id`, or send a list of `receipts` with `message_ids`"
+)
 
 
 def error_response(status: int, error: str, retry_after_s: int = 0, **details: object) -> Response:
@@ -209,6 +215,11 @@ def _render_rejection(rejection: Rejection) -> Response:
         case InvalidField():
             details = {name: text for name, text in asdict(rejection).items() if text is not None}
             return error_response(400, "Invalid field", **details)
+        case MissingReceipt(partition, lsn):
+            id_text = message_id(partition, lsn)
+            return error_response(
+                400, "Missing field", field="receipt", id=id_text, detail=RECEIPT_REMEDY
+            )
         case NoSuchQueue(queue):
             return error_response(404, "No such queue", queue=queue)
         case QueueFull(queue, max_length, arrived):

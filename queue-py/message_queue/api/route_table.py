@@ -23,6 +23,7 @@ from message_queue.api.response_schemas import (
 from message_queue.api.schemas import (
     ONE_ID_OR_MANY,
     ONE_OR_MANY,
+    WITH_RECEIPT,
     AckBody,
     ConsumeQuery,
     ExtendBody,
@@ -42,7 +43,7 @@ from message_queue.vendor.nodekit.http.routes import Route
 _QUEUE_PARAMETER = {"queue": 'The name of the queue. Example: "jobs"'}
 _SETTLE_STATUSES = {
     200: "OK",
-    400: "Invalid request",
+    400: "Invalid request, or a missing receipt",
     404: "The message ID was never issued",
     409: "The receipt is wrong or superseded",
     421: "Wrong node (forward=false)",
@@ -120,7 +121,8 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
             responses={204: "Acknowledged, and no next message is ready", **_SETTLE_STATUSES},
             description="An acknowledged message is never delivered again. Repeating an ack is "
-            "safe. The status is also 409 if the message has become a dead letter.",
+            "safe. The status is also 409 if the message has become a dead letter. If a message "
+            "with a group lacks its receipt, the status is 400 and no message is acknowledged.",
             body_example={"message_id": "b-1a2b3c4d000400-1-1604", "receipt": "1024.1"},
         ),
         Route(
@@ -144,10 +146,16 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             "Extend a lease",
             "receive",
             body=ExtendBody,
+            body_variants=WITH_RECEIPT,
             query=RouteQuery,
             response_types=(Extended,),
             responses=_SETTLE_STATUSES,
             description="Sets the remaining time of a lease. A lease can last 12 hours in total.",
+            body_example={
+                "message_id": "b-1a2b3c4d000400-1-1604",
+                "receipt": "1024.1",
+                "visibility_ms": 60000,
+            },
         ),
         Route(
             "GET",

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
+from message_queue.api.responses import RECEIPT_REMEDY
 from message_queue.core.ids import ParsedId, parse_id
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -185,28 +186,42 @@ class ConsumeQuery(NextBody, frozen=True, forbid_unknown_fields=True):
     forward: bool = True
 
 
-class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /ack`, with either `message_id` or `message_ids`.
+class AckFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The messages of an ack, with either `message_id` or `message_ids`.
 
     Attributes:
         message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
         message_ids: The IDs of several messages, from any queues. Example:
             ["b-1a2b3c4d000400-1-1604"]
-        receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
-            another consumer. Example: "1024.1"
-        next: A consume to perform if the ack succeeds. The response is then that of the consume.
+        receipt: The receipt of the delivery, which a message with a group requires. With it, the
+            request cannot affect a later delivery to another consumer. Example: "1024.1"
+        receipts: The `receipt` for each of `message_ids`. Example: ["1024.1"]
     """
 
     message_id: IdText | None = None
     message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
     receipt: ReceiptText | None = None
+    receipts: Annotated[list[ReceiptText | None], Meta(max_length=MAX_BATCH)] | None = None
+
+
+class AckBody(AckFields, frozen=True, forbid_unknown_fields=True):
+    """The body of `POST /ack`, with either `message_id` or `message_ids`.
+
+    Attributes:
+        next: A consume to perform if the ack succeeds. The response is then that of the consume.
+    """
+
     next: NextBody | None = None
 
 
 ONE_ID_OR_MANY: Alternatives = [
     {
         "required": ["message_id"],
-        "properties": {"message_id": {"type": "string"}, "message_ids": {"type": "null"}},
+        "properties": {
+            "message_id": {"type": "string"},
+            "message_ids": {"type": "null"},
+            "receipts": {"type": "null"},
+        },
     },
     {
         "required": ["message_ids"],
@@ -218,6 +233,10 @@ ONE_ID_OR_MANY: Alternatives = [
     },
 ]
 """The two forms of `AckBody`."""
+WITH_RECEIPT: Alternatives = [
+    {"required": ["receipt"], "properties": {"receipt": {"type": "string"}}}
+]
+"""The only form of `NackBody` and `ExtendBody`. `require_lease` enforces it, and names a remedy."""
 
 
 class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -225,8 +244,8 @@ class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
-        receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
-            another consumer. Example: "1024.1"
+        receipt: The receipt of the delivery. It is required, so that the request cannot affect a
+            later delivery to another consumer. Example: "1024.1"
         delay_ms: How long to wait before the message is delivered again. Example: 5000
         reason: Why the attempt failed. The first 200 characters of the last reason become
             the dead letter's `nack_reason`. Example: "unknown customer"
@@ -243,8 +262,8 @@ class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         message_id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
-        receipt: The receipt of the delivery. With it, the request cannot affect a later delivery to
-            another consumer. Example: "1024.1"
+        receipt: The receipt of the delivery. It is required, so that the request cannot affect a
+            later delivery to another consumer. Example: "1024.1"
         visibility_ms: The new duration of the lease, counted from now. 0 ends it. Example: 60000
     """
 
@@ -537,29 +556,27 @@ def parse_consume(query: NextBody, consumer: str) -> Consume:
     )
 
 
-def parse_ack(body: bytes) -> tuple[AckBody, list[str]]:
-    """Return the decoded body of `POST /ack` and its message IDs, or raise `ApiError` (400)."""
+def parse_ack(body: bytes) -> AckBody:
+    """Decode the body of `POST /ack`, or raise `ApiError` (400).
+
+    The `next` field is validated here too, because a rejected request must not change anything.
+    """
     fields = decode_json(body, _ack_decoder)
-    return fields, _validate_ack(fields)
+    if fields.next is not None:
+        check_name(fields.next.queue, "next.queue")
+    return fields
 
 
 def parse_nack(fields: NackBody, queues: QueuePatterns) -> Nack:
-    """Convert the fields of a nack into an operation, or raise `ApiError` (404)."""
-    return Nack(
-        *require_message_id(fields.message_id),
-        fields.receipt,
-        fields.delay_ms,
-        queues=queues,
-        reason=(fields.reason or "")[:MAX_REASON_CHARS],
-    )
+    """Convert the fields of a nack into an operation, or raise `ApiError` (400 or 404)."""
+    reason = (fields.reason or "")[:MAX_REASON_CHARS]
+    return Nack(*require_lease(fields), fields.delay_ms, queues=queues, reason=reason)
 
 
 def parse_extend(body: bytes, queues: QueuePatterns) -> Extend:
     """Convert the body of `POST /extend` into an operation, or raise `ApiError` (400 or 404)."""
     fields = decode_json(body, _extend_decoder)
-    return Extend(
-        *require_message_id(fields.message_id), fields.receipt, fields.visibility_ms, queues=queues
-    )
+    return Extend(*require_lease(fields), fields.visibility_ms, queues=queues)
 
 
 def new_messages(body: MessagesBody) -> tuple[tuple[NewMessage, ...], bool]:
@@ -620,24 +637,11 @@ def require_message_id(text: str) -> ParsedId:
     return parsed_id
 
 
-def _validate_ack(body: AckBody) -> list[str]:
-    """Return the message IDs of an ack, or raise `ApiError` (400) if the ack is invalid.
-
-    The `next` field is validated here too, because a rejected request must not change anything.
-    """
-    if body.next is not None:
-        check_name(body.next.queue, "next.queue")
-    if body.message_id is not None:
-        if body.message_ids is not None:
-            raise ApiError(
-                400,
-                "Invalid field",
-                field="message_ids",
-                detail="Cannot be combined with message_id",
-            )
-        return [body.message_id]
-    if body.message_ids is None:
-        raise ApiError(400, "Missing field", field="message_id")
-    if body.receipt is not None:
-        raise ApiError(400, "Invalid field", field="receipt", detail="Requires a single message_id")
-    return body.message_ids
+def require_lease(fields: NackBody | ExtendBody) -> tuple[int, int, str]:
+    """Return the partition, the LSN and the receipt of a lease. Raise `ApiError` (400 or 404)."""
+    partition, lsn = require_message_id(fields.message_id)
+    if fields.receipt is None:
+        raise ApiError(
+            400, "Missing field", field="receipt", id=fields.message_id, detail=RECEIPT_REMEDY
+        )
+    return partition, lsn, fields.receipt

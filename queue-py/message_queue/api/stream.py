@@ -33,9 +33,9 @@ from message_queue.api import frames
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import (
     PendingAck,
+    build_pending_ack,
     delivery_ack_response,
     parse_delivery_ack,
-    pending_ack_from_item,
     settle,
 )
 from message_queue.api.frames import (
@@ -58,6 +58,7 @@ from message_queue.api.schemas import (
     consumer_name,
     new_messages,
     parse_nack,
+    require_lease,
     require_message_id,
 )
 from message_queue.api.service import Delivered, Service
@@ -361,7 +362,7 @@ class _Stream:
             )
         elif type(item) is AckItem:
             if item.delivery is None:
-                ack = pending_ack_from_item(item, partial(self._on_acked, item.cid), self._patterns)
+                ack = build_pending_ack(item, partial(self._on_acked, item.cid), self._patterns)
                 self._streams.add_ack(ack, item.more)
                 self._in_flight += 1
                 self._acks_in_flight += 1
@@ -393,10 +394,9 @@ class _Stream:
                 item.cid, Nack(*parsed_id, item.receipt, unseen=True, queues=self._patterns)
             )
         elif isinstance(item, ExtendItem):
-            parsed_id = require_message_id(item.message_id)
             self._begin(
                 item.cid,
-                Extend(*parsed_id, item.receipt, item.visibility_ms, item.begun, self._patterns),
+                Extend(*require_lease(item), item.visibility_ms, item.begun, self._patterns),
             )
         elif isinstance(item, SubscribeItem):
             self._subscribe(item)

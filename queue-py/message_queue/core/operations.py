@@ -136,10 +136,15 @@ class Settle(Struct, frozen=True, array_like=True, tag=3):
     partition: PartitionId
     lsns: Annotated[tuple[Lsn, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     receipts: tuple[str | None, ...]
-    """One receipt for each LSN."""
+    """One receipt for each LSN. None is allowed only for a message without a group."""
     require_lease: bool = False
     """Whether to reject the ack, with status 409, if the message's lease has ended."""
     queues: QueuePatterns = None
+    is_dry_run: bool = False
+    """Whether to check only that no receipt is missing. The result then has no statuses.
+
+    A leader of 0.8.0 ignores this field and performs the ack, which is safe to repeat.
+    """
 
 
 class Nack(Struct, frozen=True, array_like=True, tag=4):
@@ -147,12 +152,13 @@ class Nack(Struct, frozen=True, array_like=True, tag=4):
 
     partition: PartitionId
     lsn: Lsn
-    receipt: str | None = None
+    receipt: str | None
+    """The leader rejects None, which only a node of 0.8.0 forwards."""
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
     unseen: bool = False
     """Whether the message was prefetched and never passed to the application.
 
-    The delivery then does not count as an attempt. This requires the receipt.
+    The delivery then does not count as an attempt.
     """
     queues: QueuePatterns = None
     reason: str = ""
@@ -165,6 +171,7 @@ class Extend(Struct, frozen=True, array_like=True, tag=5):
     partition: PartitionId
     lsn: Lsn
     receipt: str | None
+    """As in `Nack`."""
     visibility_ms: Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
     begun: bool = False
     """Whether work on a prefetched message is starting.

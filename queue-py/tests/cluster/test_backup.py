@@ -52,12 +52,17 @@ async def consume(client: HttpClient, queue: str, query: str = "") -> list[dict[
     return reply.json["messages"] if reply.status == 200 else []
 
 
+async def ack(client: HttpClient, *messages: dict[str, Any]) -> None:
+    ids, receipts = ([message[field] for message in messages] for field in ("id", "receipt"))
+    await call(client, "POST", "/ack", {"message_ids": ids, "receipts": receipts})
+
+
 async def fill(client: HttpClient) -> None:
     """Store one of everything that a backup must preserve. The fixtures hold the same data."""
     await call(client, "PUT", "/queues/jobs", {"max_deliveries": 1, "visibility_ms": 60_000})
     await produce(client, "jobs", "poison", group_id="p")
     [poison] = await consume(client, "jobs")
-    await call(client, "POST", "/nack", {"message_id": poison["id"]})
+    await call(client, "POST", "/nack", {"message_id": poison["id"], "receipt": poison["receipt"]})
     assert await consume(client, "jobs.dead", "&wait_ms=10000&visibility_ms=0")
     messages = [{"body": n, "group_id": "g", "dedupe_id": f"d{n}"} for n in (1, 2)]
     await call(client, "POST", "/produce", {"queue": "jobs", "messages": messages})
@@ -74,7 +79,7 @@ async def check_filled(client: HttpClient) -> None:
     urgent, first = await consume(client, "jobs")
     assert (urgent["body"], urgent["headers"]) == ("urgent", {"k": "v"})
     assert (first["body"], first["group_id"]) == (1, "g")
-    await call(client, "POST", "/ack", {"message_id": first["id"]})
+    await ack(client, first)
     assert [message["body"] for message in await consume(client, "jobs")] == [2]
     assert (await call(client, "GET", "/queues/jobs")).json["settings"]["max_deliveries"] == 1
     assert (await call(client, "POST", "/queues/jobs/redrive")).json["messages"] == 1
@@ -86,7 +91,7 @@ async def check_filled(client: HttpClient) -> None:
     while len(received) < 2:
         messages = await consume(client, "small", "&wait_ms=10000")
         received += [(message["topic"], message["body"]) for message in messages]
-        await call(client, "POST", "/ack", {"message_ids": [m["id"] for m in messages]})
+        await ack(client, *messages)
     assert received == [("news", "first"), ("news", "pending")]
 
 
@@ -255,7 +260,7 @@ async def test_data_directory_with_pending_fifo_copies_opens(tmp_path: Path) -> 
         for message_id in msgspec.json.decode((tmp_path / "ids.json").read_bytes()):
             [message] = await consume(client, "orders.fifo", "&wait_ms=10000")
             assert msgspec.json.decode(message["body"])["MessageId"] == message_id
-            await call(client, "POST", "/ack", {"message_id": message["id"]})
+            await ack(client, message)
 
 
 async def test_data_directory_with_topics_and_tags_opens(tmp_path: Path) -> None:
@@ -300,5 +305,5 @@ async def test_data_directory_with_deferred_matches_opens(tmp_path: Path) -> Non
         for number in (-1, 1, 3):
             [message] = await consume(client, "odd", "&wait_ms=10000")
             assert message["body"]["n"] == number
-            await call(client, "POST", "/ack", {"message_id": message["id"]})
+            await ack(client, message)
         assert await consume(client, "deleted") == []

@@ -171,7 +171,8 @@ async def test_worker_continues_after_a_message_cannot_be_settled(cluster: Clust
     assert worker.stdout is not None
     await worker.stdout.readline()
     async with cluster.client(0) as other_consumer:  # This makes the worker's nack fail.
-        await other_consumer.post("/nack", {"message_id": message["id"]})
+        epoch = (await get(other_consumer, "/queues/overtaken")).json["epoch"]
+        await other_consumer.post("/nack", {"message_id": message["id"], "receipt": f"{epoch}.1"})
         await get(other_consumer, "/consume?queue=overtaken&visibility_ms=600000")
     await run(cluster, "send", "overtaken", "next")
     gate.touch()
@@ -328,7 +329,8 @@ async def test_inspection_shows_the_cause_and_prints_reasons_as_text(cluster: Cl
     assert "Showing 10 of 12 messages" in (await run(cluster, "peek", "stuck")).stderr
     async with cluster.client(0) as client:
         message = (await client.get("/consume?queue=stuck")).json
-        await client.post("/nack", {"message_id": message["id"], "reason": "bad\n\x1b[2Jinput"})
+        lease = {"message_id": message["id"], "receipt": message["receipt"]}
+        await client.post("/nack", {**lease, "reason": "bad\n\x1b[2Jinput"})
         await client.get("/consume?queue=stuck.dead&wait_ms=20000")
     _, row = (await run(cluster, "peek", "stuck.dead", "--state=in_flight")).stdout.splitlines()
     assert row.isprintable()

@@ -65,11 +65,16 @@ async def test_backlog_larger_than_memory_keeps_order_after_all_nodes_are_killed
                     for n in range(start, start + 500)
                 ]
                 ids = await produce_once(client, "deep", messages)
-            # Ack message 2001 and delay message 2002, although neither was delivered.
+            # Ack message 2001, although it was not delivered, and delay the first message.
             assert (
                 await request_with_retry(client, "POST", "/ack", {"message_id": ids[0]})
             ).status == 200
-            delayed_nack = {"message_id": ids[1], "delay_ms": 3_600_000}
+            first = (await request_with_retry(client, "GET", "/consume?queue=deep")).json
+            delayed_nack = {
+                "message_id": first["id"],
+                "receipt": first["receipt"],
+                "delay_ms": 3_600_000,
+            }
             assert (await request_with_retry(client, "POST", "/nack", delayed_nack)).status == 200
             stats = (await request_with_retry(client, "GET", "/queues/deep")).json
             assert (stats["ready"], stats["delayed"]) == (2499, 1)

@@ -59,8 +59,8 @@ async def consume_all(client: HttpClient, queue: str) -> list[dict[str, Any]]:
     path = f"/consume?queue={queue}&max=1000"
     while messages := (await request_json(client, "GET", path))["messages"]:
         consumed += messages
-        ids = [message["id"] for message in messages]
-        await request_json(client, "POST", "/ack", {"message_ids": ids})
+        ids, receipts = ([message[field] for message in messages] for field in ("id", "receipt"))
+        await request_json(client, "POST", "/ack", {"message_ids": ids, "receipts": receipts})
     return consumed
 
 

@@ -46,7 +46,7 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             cluster.client((owner + 1) % 3) as non_owner_client,
         ):
             options = ({"delay_ms": 3_600_000}, {"group_id": "g"}, {"ttl_ms": 3_600_000}, {})
-            stored_ids: list[str] = []
+            ungrouped_ids: list[str] = []
             leased: list[dict[str, str]] = []
             rejection = None
             for n in range(100):
@@ -58,12 +58,12 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
                     break
                 assert reply.status == 201, reply
                 assert bytes_before <= LIMIT_BYTES, "a full node accepted messages"
-                stored_ids += reply.json["ids"]
+                ungrouped_ids += [] if "group_id" in batch[0] else reply.json["ids"]
                 consumed = await client.get("/consume?queue=full&max=100")
                 assert isinstance(consumed, Reply)
                 leased += consumed.json["messages"] if consumed.status == 200 else []
             assert rejection is not None, (
-                f"{len(stored_ids)} active messages should not fit in 1.5 MB"
+                f"{100 * BATCH_SIZE} active messages should not fit in 1.5 MB"
             )
             assert int(rejection.headers["retry-after"]) > 0
             assert rejection.json["error"] == "Node's memory is full of messages"
@@ -97,8 +97,8 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             ack_with_next = {**delivery, "next": {"queue": "full", "max": 1}}
             assert (await post(client, "/ack", ack_with_next)).status == 200
 
-            for start in range(0, len(stored_ids), 1000):
-                ids = stored_ids[start : start + 1000]
+            for start in range(0, len(ungrouped_ids), 1000):
+                ids = ungrouped_ids[start : start + 1000]
                 acked = await post(client, "/ack", {"message_ids": ids})
                 assert acked.status == 200
 

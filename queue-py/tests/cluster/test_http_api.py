@@ -220,6 +220,9 @@ async def test_batch_ack_reports_status_of_each_id(client: HttpClient) -> None:
         {},
         {"message_id": message_id, "message_ids": [message_id]},
         {"message_ids": []},
+        {"message_ids": [message_id], "receipt": "1.1"},
+        {"message_ids": [message_id], "receipts": ["1.1", "1.1"]},
+        {"message_id": message_id, "receipts": ["1.1"]},
     ]
     for invalid in invalid_bodies:
         assert (await post(client, "/ack", invalid)).status == 400
@@ -429,8 +432,11 @@ async def test_redrive_accepts_source_or_dead_letter_queue_name(
     await put(client, "/queues/source", {"max_deliveries": 1, "dead_letter": "failed"})
     ids = [await produce(client, "source", n, headers={"source_id": 1}) for n in range(3)]
     for message_id in ids:
-        await consume_one(client, "source")
-        assert (await post(client, "/nack", {"message_id": message_id})).status == 200
+        nack = {
+            "message_id": message_id,
+            "receipt": (await consume_one(client, "source"))["receipt"],
+        }
+        assert (await post(client, "/nack", nack)).status == 200
     await until(lambda: has_ready_count(client, "failed", 3), "all messages are dead letters")
     empty_redrive = await post(client, "/queues/unrelated/redrive", {})
     assert (empty_redrive.status, empty_redrive.json["messages"]) == (200, 0)
@@ -457,7 +463,7 @@ async def test_non_owner_returns_421_when_forwarding_is_disabled(
         cluster.client((owner + 1) % 3) as non_owner_client,
         cluster.client(owner) as owner_client,
     ):
-        target = {"message_id": message_id}
+        target = {"message_id": message_id, "receipt": "1.1"}
         replies: list[Reply] = [
             await get(non_owner_client, "/consume?queue=mine&forward=false"),
             await get(non_owner_client, "/queues/mine/peek?forward=false"),

@@ -101,7 +101,9 @@ async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) ->
 
     async def work() -> None:
         async with message, cluster.client(1) as other_consumer:
-            await other_consumer.post("/nack", {"message_id": message.id})  # Revoke the lease.
+            await other_consumer.post(
+                "/nack", {"message_id": message.id, "receipt": message.receipt}
+            )
             # The client may prefetch the message again, but releases it a moment later. The other
             # consumer therefore waits.
             reply = await other_consumer.get("/consume?queue=lost&wait_ms=10000")

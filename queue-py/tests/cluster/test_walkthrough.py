@@ -293,7 +293,9 @@ async def test_groups_and_priorities_order_deliveries(cluster: Cluster) -> None:
             await produce(client, "ordered", f"g{n}", group_id="g")
         received = (await get(client, "/consume?queue=ordered&max=10")).json["messages"]
         assert [message["body"] for message in received] == ["high", "low", "g0"]
-        await post(client, "/ack", {"message_id": received[2]["id"]})
+        await post(
+            client, "/ack", {"message_id": received[2]["id"], "receipt": received[2]["receipt"]}
+        )
         assert (await get(client, "/consume?queue=ordered")).json["body"] == "g1"
 
 

@@ -5,7 +5,8 @@ from collections.abc import Iterable, Mapping
 from message_queue.core.delivery.backlog import Backlog, IndexChunk, WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased, Timers, batch_entries
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import PRIORITIES, MessageEntry
+from message_queue.core.delivery.message import PRIORITIES, MessageEntry, Receipt
+from message_queue.core.delivery.partition_queues import PartitionQueues
 
 
 def flatten_entries(leased: Iterable[Leased]) -> list[MessageEntry]:
@@ -54,3 +55,10 @@ def cached_lsns(batches: WaitingBatches) -> list[int]:
 def all_timers(timers: Timers) -> list[tuple[int, int]]:
     """Return all timers, including stale ones."""
     return list(timers._heap)
+
+
+def receipt_of(queues: PartitionQueues, lsn: int) -> Receipt:
+    """Return the receipt of a message's latest delivery."""
+    entry = queues.table.get_entry(lsn)
+    assert entry is not None
+    return Receipt(entry.epoch, entry.attempt)

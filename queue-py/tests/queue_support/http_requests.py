@@ -110,10 +110,11 @@ COMMON_REQUESTS = {
     "ack and fetch a long name": ack((1, 1), next={"queue": "ü" * 200}),
     "ack and fetch crashes": ack((1, 1), next={"queue": "boom"}),
     "nack": post(b"/nack", {"message_id": fake_id(1, 1), "receipt": "5.1", "delay_ms": 9}),
-    "nack 404": post(b"/nack", {"message_id": fake_id(1, 5)}),
+    "nack 404": post(b"/nack", {"message_id": fake_id(1, 5), "receipt": "5.1"}),
+    "nack, no receipt": post(b"/nack", {"message_id": fake_id(1, 1)}),
     "nack, invalid id": post(b"/nack", {"message_id": "invalid"}),
     "nack, bad": post(b"/nack", {"message_id": fake_id(1, 1), "delay_ms": -1}),
-    "extend": post(b"/extend", {"message_id": fake_id(1, 1), "visibility_ms": 9}),
+    "extend": post(b"/extend", {"message_id": fake_id(1, 1), "receipt": "5.1", "visibility_ms": 9}),
     "extend, invalid id": post(b"/extend", {"message_id": "invalid", "visibility_ms": 9}),
     "extend, no visibility": post(b"/extend", {"message_id": fake_id(1, 1)}),
 }

@@ -268,7 +268,9 @@ async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     for message in await consume(node, queue, count):
         parsed_id = parse_id(message["id"])
         assert parsed_id is not None
-        response = await perform(leader, Nack(parsed_id.partition, parsed_id.lsn))
+        response = await perform(
+            leader, Nack(parsed_id.partition, parsed_id.lsn, message["receipt"])
+        )
         assert response is not None
         assert response.status == 200
 

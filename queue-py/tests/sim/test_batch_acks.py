@@ -42,7 +42,9 @@ def run(root: Path, handler: Handler, *, redelivers_first: bool = False) -> list
         await world.produce("jobs", 3)
         if redelivers_first:
             message = await world.request("GET", "/consume?queue=jobs")
-            await world.request("POST", "/nack", {"message_id": message["id"]})
+            await world.request(
+                "POST", "/nack", {"message_id": message["id"], "receipt": message["receipt"]}
+            )
         await world.program().run(work())
 
     with pytest.MonkeyPatch.context() as patch:
@@ -83,7 +85,9 @@ def test_nack_forces_separate_acks(tmp_path: Path) -> None:
 
 def test_only_redelivered_messages_lose_their_lease(tmp_path: Path) -> None:
     async def handler(world: World, messages: list[Message]) -> None:
-        await world.request("POST", "/nack", {"message_id": messages[1].id})
+        await world.request(
+            "POST", "/nack", {"message_id": messages[1].id, "receipt": messages[1].receipt}
+        )
         assert await world.attempts("jobs") == {1: 2}
         assert await ack_outcomes(messages) == [type(None), LeaseLost, type(None)]
         assert [message.lost for message in messages] == [False, True, False]

@@ -30,7 +30,7 @@ NEIGHBOR = next(
 
 async def nack_all(cluster: ScriptedCluster, queue: str, reason: str) -> None:
     for message in await cluster.consume(queue):
-        await cluster.call(Nack(*parse_id(message["id"]), reason=reason))
+        await cluster.call(Nack(*parse_id(message["id"]), message["receipt"], reason=reason))
     await cluster.sleep(0.5)
 
 
@@ -101,7 +101,7 @@ def test_single_letters_deep_in_a_backlog(tmp_path: Path, group: str | None) -> 
         ):
             response = await cluster.request(operation, via=cluster.roles("jobs.dead")[1])
             assert response.status == status, operation
-        await cluster.ack(head["id"])
+        await cluster.ack(head["id"], head["receipt"])
         assert bodies(await cluster.consume("jobs.dead", 1, visibility_ms=0)) == [1]
         await restart(cluster)
         assert bodies(await cluster.consume("jobs")) == [900]

@@ -23,7 +23,7 @@ async def drain(cluster: ScriptedCluster, queue: str, max_length: int) -> list[o
         assert len(messages) <= max_length
         received += bodies(messages)
         for message in messages:
-            await cluster.ack(message["id"])
+            await cluster.ack(message["id"], message["receipt"])
     return received
 
 

@@ -151,7 +151,9 @@ def test_rejected_ack_is_logged_and_sets_lost(tmp_path, caplog):
             async with world.client() as client:
                 messages = client.consume("jobs", prefetch=1, overlap_acks=True)
                 async with aclosing(messages), await anext(messages) as message:
-                    await world.request("POST", "/nack", {"message_id": message.id})
+                    await world.request(
+                        "POST", "/nack", {"message_id": message.id, "receipt": message.receipt}
+                    )
                     assert len(await world.consume_all("jobs")) == 1
                 assert message.lost
                 assert f"cannot ack message {message.id}" in caplog.text

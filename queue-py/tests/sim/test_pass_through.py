@@ -34,7 +34,9 @@ def test_field_stays_with_its_message(tmp_path: Path, field: str, options: dict[
                 messages += (await cluster.call("GET", path))["messages"]
             assert [message.get(field) for message in messages] == SAMPLES[field], queue
             for message in messages:
-                await cluster.call("POST", "/nack", {"message_id": message["id"]})
+                await cluster.call(
+                    "POST", "/nack", {"message_id": message["id"], "receipt": message["receipt"]}
+                )
             return messages
 
         async def wait_for_batch(queue: str) -> None:

@@ -51,9 +51,9 @@ def aws(cluster: Cluster, service: str, right: str) -> Any:
 
 
 def test_http_routes_need_their_right(cluster: Cluster) -> None:
-    message = {
-        "message_id": call(cluster, "send", "POST", "/produce", {"queue": "q", "body": 1})[1]["id"]
-    }
+    call(cluster, "send", "POST", "/produce", {"queue": "q", "body": 1})
+    delivery = call(cluster, "receive", "GET", "/consume?queue=q")[1]
+    message = {"message_id": delivery["id"], "receipt": delivery["receipt"]}
     for permitted, *request in (
         (SENDERS, "POST", "/produce", {"queue": "q", "body": 1}),
         (SENDERS, "POST", "/publish", {"topic": "events", "body": 1}),

@@ -20,7 +20,9 @@ async def abandon_message(production: Production, rng: Random) -> None:
     await queue.call("PUT", "/queues/refunds", {"max_deliveries": 1})
     await queue.call("POST", "/produce", {"queue": "refunds", "body": "unreadable"})
     while message := await queue.call("GET", "/consume?queue=refunds&wait_ms=1000"):
-        await queue.call("POST", "/nack", {"message_id": message["id"], "delay_ms": 0})
+        await queue.call(
+            "POST", "/nack", {"message_id": message["id"], "receipt": message["receipt"]}
+        )
     await production.prometheus.wait_for({("MessageQueueDeadLetters", queue.command)})
 
 

@@ -8,7 +8,7 @@ from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, EpochTags
 from message_queue.core.delivery.message import DONE, Verdict
 from message_queue.core.delivery.moved import MovedMessages
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from message_queue.core.delivery.results import AckVerdicts, AllAcked, Result
+from message_queue.core.delivery.results import AckVerdicts, AllAcked, MissingReceipt, Result
 from message_queue.core.ids import untag_lsn
 from message_queue.core.operations import QueuePatterns, Settle, SettledRuns, SettleRuns
 
@@ -40,12 +40,23 @@ class AckHandler:
         return lsn if queue is None or matches_any(queue, patterns) else lsn + NEVER_ISSUED
 
     def settle_messages(self, op: Settle) -> AckResult:
-        """Ack individual messages."""
+        """Ack individual messages, or none of them if a grouped message lacks its receipt.
+
+        Without a receipt, a consumer whose lease has expired could release a group's next message
+        while another consumer still processes this one.
+        """
         leases, count = self._queues.leases, len(op.lsns)
         if op.queues is None:
             lsns = list(map(self._tags.resolve, op.lsns))
         else:
             lsns = [self.resolve(lsn, op.queues) for lsn in op.lsns]
+        if None in op.receipts:
+            for tagged_lsn, lsn, receipt in zip(op.lsns, lsns, op.receipts, strict=False):
+                entry = self._queues.table.entries.get(lsn)  # Every grouped message has an entry.
+                if receipt is None and entry is not None and entry.group is not None:
+                    return MissingReceipt(op.partition, tagged_lsn), []
+        if op.is_dry_run:
+            return AckVerdicts([]), []
         if count == len(op.receipts) and leases.settle_leased(lsns, op.receipts):
             if count == 1:
                 return _ONE_ACKED, [(lsns[0], lsns[0])]

@@ -53,7 +53,8 @@ class Leases:
     def settle(self, lsn: int, receipt: Receipt | None, require_lease: bool = False) -> Verdict:
         """Start acking a message. If the verdict is DONE, the message is now SETTLING.
 
-        If `receipt` is None, the ack applies regardless of which consumer holds the lease.
+        If `receipt` is None, the ack applies regardless of which consumer holds the lease. The
+        caller must not allow that for a grouped message.
         """
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
@@ -206,7 +207,7 @@ class Leases:
         return DONE
 
     def nack(
-        self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int, reason: str = ""
+        self, lsn: int, receipt: Receipt, delay_ms: int, now_ms: int, reason: str = ""
     ) -> Verdict:
         """Return a message to its queue, to be delivered again after `delay_ms`."""
         entry = self._resolve(lsn, receipt)
@@ -239,12 +240,7 @@ class Leases:
         self._table.deliveries_changed += 1
 
     def extend(
-        self,
-        lsn: int,
-        receipt: Receipt | None,
-        visibility_ms: int,
-        now_ms: int,
-        begun: bool = False,
+        self, lsn: int, receipt: Receipt, visibility_ms: int, now_ms: int, begun: bool = False
     ) -> Verdict:
         """Make a lease expire `visibility_ms` from now.
 
@@ -254,7 +250,7 @@ class Leases:
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
             return entry
-        if entry.state is READY and not entry.attempt and receipt is not None:
+        if entry.state is READY and not entry.attempt:
             # A previous leader granted this lease but could not pass it on.
             entry.epoch, entry.attempt = receipt.epoch, receipt.attempt
             entry.leased_ms = entry.due_ms = now_ms

@@ -61,6 +61,7 @@ from message_queue.core.delivery.results import (
     Configured,
     InvalidField,
     LeaseVerdict,
+    MissingReceipt,
     NoSuchQueue,
     Outcome,
     Produced,
@@ -289,21 +290,23 @@ class PartitionMachine:
         self.batched += len(settling) - 1  # One operation may combine several clients' acks.
         return None
 
-    def nack(self, op: Nack, now_ms: int) -> LeaseVerdict:
+    def nack(self, op: Nack, now_ms: int) -> LeaseVerdict | MissingReceipt:
         """Return a leased message to its queue."""
-        receipt = parse_receipt(op.receipt) if op.receipt is not None else None
-        lsn = self._acks.resolve(op.lsn, op.queues)
-        if op.unseen and receipt is not None:
+        if op.receipt is None:
+            return MissingReceipt(op.partition, op.lsn)
+        lsn, receipt = self._acks.resolve(op.lsn, op.queues), parse_receipt(op.receipt)
+        if op.unseen:
             verdict = self.queues.leases.release(lsn, receipt, now_ms)
         else:
             verdict = self.queues.leases.nack(lsn, receipt, op.delay_ms, now_ms, op.reason)
         self.collect()
         return LeaseVerdict(op, verdict)
 
-    def extend(self, op: Extend, now_ms: int) -> LeaseVerdict:
+    def extend(self, op: Extend, now_ms: int) -> LeaseVerdict | MissingReceipt:
         """Extend a lease."""
-        receipt = parse_receipt(op.receipt) if op.receipt is not None else None
-        lsn = self._acks.resolve(op.lsn, op.queues)
+        if op.receipt is None:
+            return MissingReceipt(op.partition, op.lsn)
+        lsn, receipt = self._acks.resolve(op.lsn, op.queues), parse_receipt(op.receipt)
         verdict = self.queues.leases.extend(lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
         return LeaseVerdict(op, verdict)

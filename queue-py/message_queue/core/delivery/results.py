@@ -132,6 +132,13 @@ class InvalidField(Struct, frozen=True):
     detail: str | None = None
 
 
+class MissingReceipt(Struct, frozen=True):
+    """A rejection of an operation that could end another consumer's lease. `lsn` is tagged."""
+
+    partition: int
+    lsn: int
+
+
 class NoSuchQueue(Struct, frozen=True):
     """A rejection of messages whose queue must already exist."""
 
@@ -159,7 +166,9 @@ class TooManySubscriptions(Struct, frozen=True):
     limit: int
 
 
-type Rejection = InvalidField | NoSuchQueue | QueueFull | NoSuchTopic | TooManySubscriptions
+type Rejection = (
+    InvalidField | MissingReceipt | NoSuchQueue | QueueFull | NoSuchTopic | TooManySubscriptions
+)
 """The reason why an operation had no effect."""
 
 type Result = (

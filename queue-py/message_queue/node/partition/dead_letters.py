@@ -43,6 +43,7 @@ from message_queue.core.delivery.acks import matches_any
 from message_queue.core.delivery.message import (
     MessageEntry,
     Move,
+    Receipt,
     State,
     Verdict,
     dead_letter_queue,
@@ -223,7 +224,8 @@ class DeadLetterMover:
                 now_ms = self._node.cluster_ms()
                 for entry in remaining:
                     queues.leases.unsettle(entry.lsn, now_ms)
-                    queues.leases.nack(entry.lsn, None, 0, now_ms)  # The lease has already expired.
+                    # The lease has already expired.
+                    queues.leases.nack(entry.lsn, Receipt(entry.epoch, entry.attempt), 0, now_ms)
                 break
             if not note_stored:
                 note_stored = await leader.store_note(key, note)

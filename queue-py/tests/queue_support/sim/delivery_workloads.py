@@ -257,7 +257,8 @@ class LeaseWorkload(DeliveryWorkload):
         path = f"/consume?queue={self.QUEUE}&max=1000&whole_groups=true&visibility_ms=60000"
         while page := await self.cluster.call("GET", path):
             ids = [message["id"] for message in page["messages"]]
-            response = await self.cluster.call("POST", "/ack", {"message_ids": ids})
+            ack = {"message_ids": ids, "receipts": [each["receipt"] for each in page["messages"]]}
+            response = await self.cluster.call("POST", "/ack", ack)
             assert {result["status"] for result in response["results"]} == {"acknowledged"}
             drained += ids
         return drained

@@ -264,9 +264,10 @@ class ServerWorkload:
                 victim.before_next_sync = partial(victim.kill, loses_power=True)
             case "failed_sync" if victim.node is not None and victim.node.leaders:
                 victim.fail_next_sync()
-            case "terminate":
+            case "terminate" if process is not None:
                 victim.terminate()
-                assert await cluster.until(lambda: victim.process is None) < 5
+                # If the victim has just left the ring, `change_ring` restarts it without a pause.
+                assert await cluster.until(lambda: victim.process is not process) < 5
             case "pause" if process is not None:
                 self._resumed_s[victim] = self.loop.time() + duration_s
                 process.pause()

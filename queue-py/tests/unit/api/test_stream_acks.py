@@ -47,7 +47,7 @@ def connect_clients(count: int) -> tuple[FakeNode, list[FakeWebSocket]]:
 
 
 def ack(partition: int, seq: int) -> dict:
-    return {"op": "ack", "cid": 1, "message_id": fake_id(partition, seq)}
+    return {"op": "ack", "cid": 1, "message_id": fake_id(partition, seq), "receipt": "5.1"}
 
 
 async def test_acks_in_one_step_form_one_operation_per_partition() -> None:
@@ -61,8 +61,8 @@ async def test_acks_in_one_step_form_one_operation_per_partition() -> None:
         client.submit(item)
     await until(lambda: all(client.received for client in clients))
     assert node.operations == [
-        Settle(1, (lsn(4), lsn(5), lsn(7), lsn(8)), (None,) * 4),
-        Settle(UNAVAILABLE_PARTITION, (lsn(1),), (None,)),
+        Settle(1, (lsn(4), lsn(5), lsn(7), lsn(8)), ("5.1",) * 4),
+        Settle(UNAVAILABLE_PARTITION, (lsn(1),), ("5.1",)),
     ]
     assert [client.statuses for client in clients] == [[200], [404], [503], [409], [200]]
 
@@ -70,7 +70,7 @@ async def test_acks_in_one_step_form_one_operation_per_partition() -> None:
 async def test_later_item_does_not_overtake_ack() -> None:
     node, [client] = connect_clients(1)
     client.submit(ack(1, 4))
-    client.submit({"op": "nack", "cid": 2, "message_id": fake_id(1, 4)})
+    client.submit(ack(1, 4) | {"op": "nack", "cid": 2})
     await until(lambda: len(client.received) == 2)
     assert [type(operation) for operation in node.operations] == [Settle, Nack]
 

@@ -14,7 +14,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from queue_support.delivery_helpers import flatten_entries
+from queue_support.delivery_helpers import flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
 EPOCH = 3
@@ -94,7 +94,7 @@ def test_nack_clears_suspect_flag() -> None:
         harness.expire_lease()
     assert harness.take().suspect
     harness.queues.configure("q", Settings(max_deliveries=4, dead_letter="d"), 0)
-    harness.queues.leases.nack(1, None, 0, harness.now)
+    harness.queues.leases.nack(1, receipt_of(harness.queues, 1), 0, harness.now)
     assert not harness.take().suspect
 
 
@@ -161,7 +161,7 @@ def test_successor_accepts_extension_of_unknown_lease() -> None:
     assert successor.queues.table.counts("q").in_flight == 1
     successor.expire_lease()
     assert successor.take().attempt == 3
-    for forged in (None, Receipt(EPOCH, 1), Receipt(-1, -1)):
+    for forged in (Receipt(EPOCH, 1), Receipt(-1, -1)):
         assert Harness().queues.leases.extend(1, forged, LEASE_MS, 0) in (
             Verdict.NOT_LEASED,
             Verdict.OVERTAKEN,

@@ -14,7 +14,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from queue_support.delivery_helpers import all_timers, flatten_entries
+from queue_support.delivery_helpers import all_timers, flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
 EPOCH = 3
@@ -69,7 +69,7 @@ def test_group_is_blocked_by_delayed_or_nacked_head() -> None:
     assert take(queues) == []
     queues.tick(50)
     assert take(queues, now=50) == [1]
-    queues.leases.nack(1, None, 30, 60)
+    queues.leases.nack(1, receipt_of(queues, 1), 30, 60)
     assert take(queues, now=60) == []
     queues.tick(90)
     assert take(queues, now=90) == [1]

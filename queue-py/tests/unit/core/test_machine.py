@@ -574,9 +574,14 @@ def test_nack_and_extend_statuses() -> None:
     lsn = harness.lsn(token)
     unknown = pack_lsn(EPOCH, 77)
     now = harness.now
-    assert render(harness.machine.nack(Nack(PARTITION, unknown), now)).status == 404
-    assert render(harness.machine.extend(Extend(PARTITION, lsn, None, 10), now)).status == 409
+    assert render(harness.machine.nack(Nack(PARTITION, unknown, f"{EPOCH}.1"), now)).status == 404
+    assert (
+        render(harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 10), now)).status == 409
+    )
     harness.take("q")
+    # A node of 0.8.0 forwards these operations without a receipt.
+    assert render(harness.machine.nack(Nack(PARTITION, lsn, None), now)).status == 400
+    assert render(harness.machine.extend(Extend(PARTITION, lsn, None, 10), now)).status == 400
     assert (
         render(
             harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 13 * 3600_000), now)

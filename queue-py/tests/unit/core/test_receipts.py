@@ -12,6 +12,7 @@ from message_queue.core.delivery.message import (
     parse_receipt,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from queue_support.delivery_helpers import receipt_of
 from queue_support.delivery_invariants import check
 
 EPOCH = 3
@@ -51,12 +52,12 @@ def test_release_does_not_count_toward_max_deliveries() -> None:
     queues.configure("q", Settings(max_deliveries=2, dead_letter="d"), 0)
     for _ in range(5):
         queues.leases.release(1, take(queues)[0], 0)
-    queues.leases.nack(1, None, 0, 0)
+    queues.leases.nack(1, receipt_of(queues, 1), 0, 0)
     assert take(queues)[1] == 1
-    queues.leases.nack(1, None, 0, 0)
+    queues.leases.nack(1, receipt_of(queues, 1), 0, 0)
     assert take(queues)[1] == 2
     assert not queues.drain()[1]
-    queues.leases.nack(1, None, 0, 0)
+    queues.leases.nack(1, receipt_of(queues, 1), 0, 0)
     assert len(queues.drain()[1]) == 1
 
 

@@ -7,7 +7,7 @@ import pytest
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import MessageEntry, Settings, State
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from queue_support.delivery_helpers import flatten_entries
+from queue_support.delivery_helpers import flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
 LEASE_MS = 100
@@ -42,7 +42,7 @@ def test_one_group_is_exhausted_before_the_next() -> None:
 def test_group_stays_locked_until_every_message_is_settled() -> None:
     queues = build_queues("aaaa")
     assert take(queues, 3) == [1, 2, 3]
-    queues.leases.nack(1, None, 0, 0)
+    queues.leases.nack(1, receipt_of(queues, 1), 0, 0)
     ack(queues, 3)
     assert take(queues, 3) == []
     ack(queues, 2)
@@ -52,7 +52,7 @@ def test_group_stays_locked_until_every_message_is_settled() -> None:
 def test_expired_messages_return_in_order() -> None:
     queues = build_queues("aaa")
     take(queues, 3)
-    queues.leases.extend(2, None, 2 * LEASE_MS, 0)
+    queues.leases.extend(2, receipt_of(queues, 2), 2 * LEASE_MS, 0)
     queues.tick(LEASE_MS)
     assert take(queues, 3, LEASE_MS) == []
     queues.tick(2 * LEASE_MS)
@@ -62,7 +62,7 @@ def test_expired_messages_return_in_order() -> None:
 def test_next_leader_keeps_the_group_locked() -> None:
     queues = build_queues("aaa")
     take(queues, 2)
-    queues.leases.nack(1, None, 0, 0)
+    queues.leases.nack(1, receipt_of(queues, 1), 0, 0)
     successor = build_queues("aaa", epoch=2)
     for lease in decode_leases(encode_leases(queues.table.delivered.values(), ())):
         successor.leases.restore(lease, 0)
@@ -87,7 +87,7 @@ def test_each_delivery_is_the_start_of_its_group(seed: int) -> None:
                 lsns = take(queues, rng.randint(1, 4), now_ms)
                 assert lsns == ([] if was_leased else held[: len(lsns)])
             case "nack":
-                queues.leases.nack(lsn, None, rng.choice((0, 50)), now_ms)
+                queues.leases.nack(lsn, receipt_of(queues, lsn), rng.choice((0, 50)), now_ms)
             case "settle":
                 queues.leases.settle(lsn, None)
             case "commit":

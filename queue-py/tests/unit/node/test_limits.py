@@ -16,7 +16,7 @@ import pytest
 
 from message_queue.core.delivery.backlog import IndexEntry, WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
-from message_queue.core.delivery.message import MessageMeta, Settings, Verdict
+from message_queue.core.delivery.message import MessageMeta, Receipt, Settings, Verdict
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import MAX_IDLE_QUEUES
 from message_queue.core.ids import pack_lsn
@@ -150,7 +150,10 @@ def test_repeated_extends_do_not_leak_timers() -> None:
         )
     leased = leased_lsns(queues.dispatcher.take("q", 3, 1_000, 0))
     for now_ms in range(10_000):
-        assert queues.leases.extend(leased[now_ms % 3], None, 30_000_000, now_ms) is Verdict.DONE
+        assert (
+            queues.leases.extend(leased[now_ms % 3], Receipt(3, 1), 30_000_000, now_ms)
+            is Verdict.DONE
+        )
     assert len(all_timers(queues.table.timers)) < 2_000
     check(queues)
     queues.tick(30_000_000 + 9_999)
