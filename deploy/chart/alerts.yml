@@ -183,11 +183,12 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations:
-          summary: "A consumer of the queue {{ $labels.queue }} has worked on one message for more than five minutes."
+          summary: "One message of the queue {{ $labels.queue }} has been in progress, or has kept failing and blocked its group, for more than five minutes."
           runbook_url: deploy/runbook.md#a-job-is-stuck
       - alert: MessageQueueLeasesExpire
         # This counts the scrapes that found new expiries, so a crash counts once for all its leases. A
-        # message that crashes its consumers becomes a dead letter after six deliveries by default.
+        # message that crashes its consumers becomes a dead letter after six deliveries by default,
+        # unless it has a group.
         expr: >-
           sum by (job, queue) (changes(queue_expired_leases_total[1h])) >= 8
           and on (job, queue) increase(queue_expired_leases_total[10m]) > 0

@@ -148,7 +148,8 @@ _DESCRIPTIONS = {
     "stalled_seconds": "how long the queue has had ready messages but no ack. A failover resets "
     "it. Delayed messages and dead letters without a consumer do not count",
     "overdue_job_seconds": "how long the queue's oldest job has run if it is overdue, and "
-    "otherwise 0. Time in a prefetch buffer does not count. A failover can reset it",
+    "otherwise 0. The retries of a grouped message count as one job. Time in a prefetch buffer "
+    "does not count. A failover can reset it",
     "copies_dropped": "messages of a topic that never reached a subscribed queue. After a purge or "
     "an unsubscribe, this includes pending messages that the filter would have skipped",
 }

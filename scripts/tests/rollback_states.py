@@ -22,7 +22,7 @@ import boto3
 import pytest
 
 from queue_support.sqs_clients import ENVIRONMENT, queue_arn
-from scripts.tests.released_states import receive
+from scripts.tests.released_states import receive, settle
 from scripts.tests.releases import main_file_of, run_python, send
 from scripts.tests.sandbox import LONG_TIMEOUTS
 from testkit.cluster import Cluster, until
@@ -129,7 +129,10 @@ class QueueFiles:
         await send(cluster, 0, "/queues/rejected", {"max_deliveries": 1}, method="PUT")
         await send(cluster, 0, "/produce", {"queue": "rejected", "body": 1, "dedupe_id": "1"})
         message = await receive(cluster, "rejected")
-        await send(cluster, 0, "/nack", {"message_id": message["id"], "reason": "订单"})
+        await settle(cluster, "/nack", message, reason="订单")
+        await send(
+            cluster, 0, "/queues/chosen", {"max_deliveries": 5, "max_length": 7}, method="PUT"
+        )
         # Each segment gets a message that the compaction must move.
         for body in self.BODIES:
             await send(cluster, 0, "/produce", {"queue": "kept", "body": body, "dedupe_id": body})
@@ -146,6 +149,8 @@ class QueueFiles:
         assert empty["body"] == ""
         (dead,) = await until(partial(self.peek, cluster, "rejected.dead"), "the dead letter")
         assert (dead["body"], dead["nack_reason"]) == (1, "订单")
+        settings = (await send(cluster, 0, "/queues/chosen"))["settings"]
+        assert (settings["max_deliveries"], settings["max_length"]) == (5, 7)
 
 
 class CacheFiles:

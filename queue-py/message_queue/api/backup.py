@@ -259,7 +259,9 @@ def _check_record(record: BackupRecord) -> None:
         check_name(record.settings.dead_letter or "", "dead_letter")
         if record.settings.dead_letter == record.queue:
             raise ApiError(400, "Dead letter cycle", field="dead_letter", path=[record.queue] * 2)
-        native_settings = msgspec.structs.replace(record.settings, sqs=msgspec.UNSET)
+        native_settings = msgspec.structs.replace(
+            record.settings, sqs=msgspec.UNSET, max_deliveries_chosen=msgspec.UNSET
+        )
         decode_json(msgspec.json.encode(native_settings), msgspec.json.Decoder(SettingsBody))
         return
     check_name(record.group_id or "", "group_id")

@@ -64,8 +64,8 @@ class _Message(Struct, forbid_unknown_fields=True, kw_only=True):
             "b-1a2b3c4d000400-1-1604"
         source: For a dead letter, the queue that it came from. Example: "jobs"
         reason: For a dead letter, why it was moved. Example: "max_deliveries"
-        nack_reason: For a dead letter, the last reason with which it was nacked, if any.
-            Example: "KeyError at shop/orders.py:42"
+        nack_reason: For a dead letter, and in a peek for any message, the last reason with which it
+            was nacked, if any. Example: "KeyError at shop/orders.py:42"
         deliveries: For a dead letter, the number of deliveries in its source queue. Example: 5
         priority: For a dead letter, its priority in its source queue. Example: 0
         group_id: The group, if the message has one. Example: "customer-4"
@@ -214,6 +214,8 @@ class QueueSettings(Struct, forbid_unknown_fields=True):
             limit. Example: 100000
         sqs: The attributes and tags that were set through the SQS API. Example: {"DelaySeconds":
             "5"}
+        max_deliveries_chosen: Present if `max_deliveries` was set to 5, which is also its default.
+            The default does not apply to messages with a group. Example: true
     """
 
     visibility_ms: Size
@@ -222,6 +224,7 @@ class QueueSettings(Struct, forbid_unknown_fields=True):
     retention_ms: Size | None
     max_length: Size | None
     sqs: dict[str, str] = {}
+    max_deliveries_chosen: bool = False
 
 
 class Configured(Struct, forbid_unknown_fields=True):

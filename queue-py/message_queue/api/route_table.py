@@ -132,12 +132,15 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             "Return a message to its queue",
             "receive",
             body=NackBody,
+            body_variants=WITH_RECEIPT,
             query=RouteQuery,
             response_types=(Returned,),
             responses=_SETTLE_STATUSES,
             description="Ends the lease as a failed attempt. After `max_deliveries` attempts, "
-            "the message becomes a dead letter. The `reason` is lost if the queue's owner "
-            "changes before the message moves. The SQS API neither sets nor shows it.",
+            "the message becomes a dead letter. A message with a group does so only if that "
+            "setting has been set. The `reason` is lost if the queue's owner changes before the "
+            "message moves. The SQS API neither sets nor shows it.",
+            body_example={"message_id": "b-1a2b3c4d000400-1-1604", "receipt": "1024.1"},
         ),
         Route(
             "POST",

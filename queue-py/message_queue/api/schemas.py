@@ -278,7 +278,8 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         visibility_ms: How long a delivered message is hidden from other consumers. Example: 30000
         max_deliveries: The number of deliveries after which a message becomes a dead letter, or
-            null for no limit. Example: 5
+            null for no limit. Until this is set, the limit is 5, and a message with a group has
+            none. Setting it lets a group skip a message that keeps failing. Example: 5
         dead_letter: The queue that receives the dead letters, or null to keep delivering them.
             Example: "jobs.dead"
         retention_ms: The age at which messages are removed, or null for no limit. Example: 86400000

@@ -90,7 +90,8 @@ _settings_options = combine_options(
         "--max-deliveries",
         "max_deliveries",
         click.IntRange(1),
-        "Deliveries after which a message becomes a dead letter. New queues have 5.",
+        "Deliveries after which a message becomes a dead letter, so that its group continues. New "
+        "queues have 5 for a message without a group, and no limit for one with a group.",
     ),
     _setting_option(
         "--dead-letter",
@@ -129,7 +130,8 @@ def _change_settings(
 
 def _print_settings(response: dict[str, Any], as_json: bool) -> None:
     row = {"queue": response["queue"], **response["settings"]}
-    terminal.print_table(("queue", *_SETTINGS), [row], always_json=as_json)
+    columns = [name for name in ("queue", *_SETTINGS, "max_deliveries_chosen") if name in row]
+    terminal.print_table(columns, [row], always_json=as_json)
 
 
 @main.command(short_help="Create a queue.")
@@ -194,9 +196,9 @@ def peek(
 ) -> None:
     """Show the next messages of QUEUE, which stay in the queue.
 
-    An in-flight message shows its consumer and how long that consumer has held it. A dead letter
-    shows the reason of its last nack. The table shortens long bodies. Use --json for whole messages
-    with their headers.
+    An in-flight message shows its consumer and how long that consumer has held it. A failed
+    message shows the reason of its last nack. The table shortens long bodies. Use --json for whole
+    messages with their headers.
 
     The Python client appears with its host name and process ID. Any other consumer appears with its
     IP address, unless it sends a name in the header X-Consumer.

@@ -30,9 +30,9 @@ function formatBody(body) {
 
 function Reason({ message: { reason, nack_reason: nackReason, deliveries = 0 } }) {
   const times = deliveries === 1 ? "once" : `${formatNumber(deliveries)} times`;
-  return reason && html`
+  return html`
     ${nackReason && html`<div><code>${nackReason}</code></div>`}
-    <div class="soft ${nackReason ? "secondary" : ""}">${reason === "max_deliveries" ? `Delivered ${times}, never acknowledged` : `${reason}; delivered ${times}`}</div>`;
+    ${reason && html`<div class="soft ${nackReason ? "secondary" : ""}">${reason === "max_deliveries" ? `Delivered ${times}, never acknowledged` : `${reason}; delivered ${times}`}</div>`}`;
 }
 
 /** The open queue. Each has its own instance, so a dialog that outlives the view still acts on the queue that it names. */
@@ -234,7 +234,7 @@ export class QueueDetail {
       this.#shows("held_ms") && { title: "Consumer", name: true, cell: (message) => message.consumer ?? "unknown" },
       this.#shows("held_ms") && { title: "Held for", number: true, cell: (message) => formatAge(message.held_ms, at) },
       messages.some(({ source }) => source && source !== this.name) && { title: "Source", name: true, cell: ({ source }) => source && queueLink(source) },
-      hasDeadLetters && { title: "Reason", name: true, cell: (message) => html`<${Reason} message=${message} />` },
+      (hasDeadLetters || this.#shows("nack_reason")) && { title: "Reason", name: true, cell: (message) => html`<${Reason} message=${message} />` },
       messages.some(({ headers }) => Object.keys(headers).length) && {
         title: "Headers", name: true, secondary: true, cell: ({ headers }) => Object.entries(headers).map(([key, value]) => html`<div>${key}: ${formatBody(value)}</div>`),
       },

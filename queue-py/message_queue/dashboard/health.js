@@ -7,7 +7,7 @@ const STALLED_MS = 30_000;
 const MAX_STALLED = 3; // As in api/overview.py.
 // These two are as in core/delivery/diagnosis.py.
 const GROWING_BACKLOG = "There are more arrivals than acks";
-const STUCK_WORK = / has held |^Leases expire/;
+const STUCK_WORK = / has (held|failed) |^Leases expire/;
 
 /** `ring` is the response of GET /ring, `nodes` that of GET /nodes, and `isReady` the result of GET /readyz. */
 export function assessHealth(ring, nodes, isReady) {
@@ -47,6 +47,12 @@ function isStuck({ cause, stalled_ms }) {
   return cause && (STUCK_WORK.test(cause) || (stalled_ms >= STALLED_MS && !cause.startsWith(GROWING_BACKLOG)));
 }
 
+function remedyFor({ cause }) {
+  return cause.includes(" has failed")
+    ? "Fix the failure of the group's first message, or remove that message with \"message-queue purge QUEUE --id ID\"."
+    : "Start a consumer, or check the one that holds the queue's in-flight messages.";
+}
+
 /** Describe the queues whose work is stuck. `stalled` is that field of GET /overview. */
 export function findProblems(stalled = [], openQueue) {
   const stuck = stalled.filter(isStuck);
@@ -56,6 +62,6 @@ export function findProblems(stalled = [], openQueue) {
     : "has stuck work");
   return stuck.map((queue) => ({
     reason: html`${queueLink(queue.queue)} ${describe(queue)}. ${queue.queue !== openQueue && queue.cause}`, // The open queue shows its own cause.
-    action: queue === stuck.at(-1) && `Start a consumer, or check the one that holds the queue's in-flight messages.${others}`,
+    action: queue === stuck.at(-1) && `${[...new Set(stuck.map(remedyFor))].join(" ")}${others}`,
   }));
 }

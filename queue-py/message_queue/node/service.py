@@ -17,7 +17,12 @@ import msgspec
 
 from message_queue.api.responses import error_response
 from message_queue.clock import monotonic_ms
-from message_queue.core.delivery.message import LEASED, Settings, default_settings
+from message_queue.core.delivery.message import (
+    DEFAULT_MAX_DELIVERIES,
+    LEASED,
+    Settings,
+    default_settings,
+)
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.operations import (
     ChangeRing,
@@ -84,6 +89,9 @@ class NodeService:
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
         new_settings = msgspec.json.decode(changes, type=dict[str, Any])
+        # The leader cannot add this mark, because a restore sends it the defaults too.
+        if new_settings.get("max_deliveries") == DEFAULT_MAX_DELIVERIES:
+            new_settings["max_deliveries_chosen"] = True
         has_limit = new_settings.get("max_deliveries") is not None
         has_target = new_settings.get("dead_letter") is not None
         if has_limit != has_target:
@@ -92,7 +100,6 @@ class NodeService:
                 return response
             old_settings = msgspec.convert(msgspec.json.decode(response.body)["settings"], Settings)
             new_settings = _complete_dead_lettering(queue, old_settings, new_settings)
-            changes = msgspec.json.encode(new_settings)
         target = new_settings.get("dead_letter")
         path = [queue]
         while target is not None:
@@ -106,7 +113,7 @@ class NodeService:
                 return stats_response
             settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
             target = settings["dead_letter"]
-        return await self.execute(Configure(queue, changes), forward)
+        return await self.execute(Configure(queue, msgspec.json.encode(new_settings)), forward)
 
     async def redrive(
         self,

@@ -33,6 +33,33 @@ async def hold(cluster, queue):
         return (await client.get(f"/consume?queue={queue}&wait_ms=9000&visibility_ms=600000")).json
 
 
+async def nack(cluster, message, **fields):
+    lease = {"message_id": message["id"], "receipt": message["receipt"]}
+    await post_with_retry(cluster, 0, "/nack", lease | fields)
+
+
+async def test_failing_group_raises_the_banner_until_its_message_is_removed(visitor, cluster):
+    from playwright.async_api import expect
+
+    await produce(cluster, "failing", 2, group_id="order-17")
+    for delay_ms in (0, 0, 0, 0, 0, 600_000):
+        await nack(
+            cluster, head := await hold(cluster, "failing"), delay_ms=delay_ms, reason=MARKUP
+        )
+    page = await visitor.open(cluster.url(1, "/"))
+    banner = page.get_by_role("region", name="Health")
+    await expect(banner).to_contain_text("A group is blocked: its first message has failed 6 times")
+    await expect(banner).to_contain_text("message-queue purge QUEUE --id ID")
+    await banner.get_by_role("link", name="failing").click()
+    await page.get_by_role("button", name="Delayed 1").click()
+    rows = page.get_by_role("table", name="messages").locator("tbody tr")
+    await expect(rows).to_contain_text([MARKUP])
+    async with cluster.client(0) as client:
+        await client.request("DELETE", f"/queues/failing/messages/{head['id']}")
+        await expect(banner).not_to_contain_text("has failed")
+        await client.request("DELETE", "/queues/failing")
+
+
 async def test_blocked_group_is_explained_and_raises_the_banner(visitor, cluster):
     from playwright.async_api import expect
 
@@ -68,9 +95,7 @@ async def test_rows_of_a_shared_dead_letter_queue_are_handled_one_by_one(visitor
             await client.request("PUT", f"/queues/{queue}", body=settings)
         await produce(cluster, queue, 43)
         for message in await asyncio.gather(*(hold(cluster, queue) for _ in range(3))):
-            await post_with_retry(
-                cluster, 0, "/nack", {"message_id": message["id"], "reason": MARKUP}
-            )
+            await nack(cluster, message, reason=MARKUP)
     page = await visitor.open(cluster.url(1, "/#orders"))
     await page.get_by_role("button", name="Dead letters 6").click()
     rows = page.get_by_role("table", name="messages").locator("tbody tr")

@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 from collections import defaultdict
+from contextlib import suppress
 from pathlib import Path
 
 import aiohttp
@@ -31,6 +32,7 @@ INCIDENTS = {
     "quiet": "MessageQueueJobStuck",
     "tasks": "MessageQueueJobStuck",
     "workers": "MessageQueueJobStuck",
+    "failing": "MessageQueueJobStuck",
     "outlasting": "MessageQueueLeasesExpire",
 }
 """The alert that each queue must raise. Any other queue must raise none."""
@@ -39,6 +41,12 @@ INCIDENTS = {
 async def start_incidents(world):
     def hang_once(message):
         return FOREVER_S if message.body == 0 else 0.5
+
+    async def fail_first_message():
+        async for message in world.client().consume("failing"):
+            with suppress(ZeroDivisionError):
+                async with message:
+                    divmod(1, message.body)
 
     start_producer(world, "misspelled", 20)
     start_consumer(world, "mispelled", lambda _: 0)
@@ -49,6 +57,8 @@ async def start_incidents(world):
     start_consumer(world, "quiet", hang_once)
     start_producer(world, "tasks", 2, groups=40)
     start_consumer(world, "tasks", hang_once, handlers=10)
+    start_producer(world, "failing", 2, groups=40)  # The other groups keep advancing.
+    world.program("failing worker").run(fail_first_message())
     start_producer(world, "workers", 2, groups=40)
     await world.request("PUT", "/queues/outlasting", {"max_deliveries": 1000})
     await world.produce("outlasting", 1)
@@ -64,7 +74,11 @@ async def start_healthy_work(world):
     start_producer(world, "delayed", 20, delay_ms=3_600_000)
     await world.produce("retried", 1)
     message = await world.request("GET", "/consume?queue=retried")
-    await world.request("POST", "/nack", {"message_id": message["id"], "delay_ms": 3_600_000})
+    await world.request(
+        "POST",
+        "/nack",
+        {"message_id": message["id"], "receipt": message["receipt"], "delay_ms": 3_600_000},
+    )
     await world.produce("poisoned", 1)
     for _ in range(2):  # The message becomes a dead letter after five expired leases.
         start_http_consumer(world, "poisoned", 40)

@@ -195,7 +195,11 @@ def test_blocked_group_is_listed_and_explained(tmp_path, header, name):
         assert {message["group_id"] for message in page["messages"]} == {"customer-4"}
         assert "omitted" not in page
         assert (await peek(world, "max=10"))["omitted"] == 189
-        await world.request("POST", "/nack", {"message_id": first["id"], "delay_ms": 60_000})
+        await world.request(
+            "POST",
+            "/nack",
+            {"message_id": first["id"], "receipt": first["receipt"], "delay_ms": 60_000},
+        )
         assert "its first message has failed" in (await stats(world))["cause"]
 
     simulate(1, tmp_path, scenario, initial_nodes=3)

@@ -264,6 +264,24 @@ def test_attributes_that_an_earlier_release_accepted_keep_working(tmp_path: Path
         assert stored.items() <= attributes_of(sqs, "old.fifo").items()
 
 
+@pytest.mark.parametrize(("limit", "attempts"), [(None, 7), (5, 5)])
+def test_fifo_group_skips_a_message_only_with_a_redrive_policy(
+    sqs: Any, limit: int | None, attempts: int
+) -> None:
+    create(sqs, "skipped.fifo", FifoQueue="true")
+    policy = {"deadLetterTargetArn": queue_arn("skipped.fifo"), "maxReceiveCount": limit}
+    attributes = {"RedrivePolicy": json.dumps(policy)} if limit else {}
+    url = create(sqs, f"limit-{limit}.fifo", FifoQueue="true", **attributes)
+    for body in ("created", "paid"):
+        sqs.send_message(
+            QueueUrl=url, MessageBody=body, MessageGroupId="g", MessageDeduplicationId=body
+        )
+    bodies = [
+        receive(sqs, url, VisibilityTimeout=0, WaitTimeSeconds=9)[0]["Body"] for _ in range(7)
+    ]
+    assert bodies.count("created") == attempts
+
+
 def test_policies_may_omit_optional_fields(sqs: Any) -> None:
     create(sqs, "target")
     policy = json.dumps({"deadLetterTargetArn": queue_arn("target")})

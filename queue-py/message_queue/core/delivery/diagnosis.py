@@ -8,6 +8,9 @@ A consumer is blamed only for a job that is overdue, and time in its prefetch bu
 a job. A job is overdue after the queue's `visibility_ms`, or after twice the longest job that this
 leader has seen if that is longer. The limit is at least 15 seconds.
 
+By default, a grouped message is retried until it succeeds, so no dead letter reports its failures.
+Its retries therefore count as one job, which is overdue after 15 seconds or five attempts.
+
 A cause never names a group. A group's ID is application data, and a token that may not peek at
 messages can read the cause.
 """
@@ -18,7 +21,15 @@ from operator import attrgetter, itemgetter
 
 from message_queue.core.delivery.activity import consumer_key
 from message_queue.core.delivery.in_flight import Leased
-from message_queue.core.delivery.message import BEHIND, DELAYED, LEASED, READY, MessageEntry
+from message_queue.core.delivery.message import (
+    BEHIND,
+    DEFAULT_MAX_DELIVERIES,
+    DELAYED,
+    LEASED,
+    READY,
+    SETTLING,
+    MessageEntry,
+)
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import QueueTable
 
@@ -32,7 +43,7 @@ GRACE_MS = 15_000
 """How long messages may wait without a cause, as they do for bursts, slow jobs and short polls."""
 GROWING_BACKLOG = "There are more arrivals than acks"
 """The start of the only cause that busy, healthy workers can have."""
-STUCK_WORK = re.compile(" has held |^Leases expire")
+STUCK_WORK = re.compile(" has (held|failed) |^Leases expire")
 """Matches the causes that need an operator, even if the queue's other work advances."""
 
 
@@ -56,7 +67,7 @@ class Diagnosis:
             one. This is a lower bound, because busy HTTP clients with one name count only once.
         due_age_ms: How long the oldest message has been due, or 0 if none is.
         stalled_ms: How long the queue has had due messages but no ack, or 0 if none is ready.
-        overdue_job_ms: How long the oldest job has run if it is overdue, and otherwise 0.
+        overdue_job_ms: How long the oldest overdue job has run or has been retried, or 0.
     """
 
     def __init__(self, table: QueueTable, queue: QueueState, since_ms: int, now_ms: int) -> None:
@@ -67,7 +78,10 @@ class Diagnosis:
         """How long this leader has seen no consumer settle a message."""
         self._overdue_ms = max(GRACE_MS, queue.settings.visibility_ms, 2 * activity.longest_job_ms)
         self._leases: list[Leased] = []
-        self._oldest_job: Leased | None = None
+        self._overdue_job: Leased | None = None
+        """The lease of the oldest running job, if it is overdue."""
+        self._failing: MessageEntry | None = None
+        """The grouped message whose retries have been overdue longest, if any."""
         self.overdue_job_ms = self.due_age_ms = self.stalled_ms = 0
         has_just_settled = self._quiet_ms < BRIEF_MS and self._quiet_ms < now_ms - since_ms
         self.consumers = len(queue.waiters) or int(has_just_settled)
@@ -80,28 +94,50 @@ class Diagnosis:
             self._leases.sort(key=attrgetter("leased_ms"), reverse=True)
             oldest_leases = {consumer_key(lease.ticket): lease for lease in self._leases}
             jobs = [(self._job_age_ms(lease), lease) for lease in oldest_leases.values()]
-            job_age_ms, self._oldest_job = max(jobs, key=itemgetter(0), default=(0, None))
-            self.overdue_job_ms = job_age_ms if job_age_ms > self._overdue_ms else 0
+            job_age_ms, oldest_job = max(jobs, key=itemgetter(0), default=(0, None))
+            if job_age_ms > self._overdue_ms:
+                self.overdue_job_ms, self._overdue_job = job_age_ms, oldest_job
             identities = {*oldest_leases, *[consumer_key(w.ticket) for w in queue.waiters.values()]}
             self.consumers = max(len(identities), len(queue.waiters), 1)
+        if queue.groups:
+            entries = [item for item in deliveries if type(item) is MessageEntry]
+            self._failing = max(
+                filter(self._is_failing, entries), key=self._retried_ms, default=None
+            )
+        if self._failing is not None:
+            self.overdue_job_ms = max(self.overdue_job_ms, self._retried_ms(self._failing))
         self.due_age_ms = max(0, now_ms - min(table.due_times(queue, deliveries) or [now_ms]))
         without_ack_ms = max(0, now_ms - max(activity.acked_ms, since_ms))
         self.stalled_ms = min(self.due_age_ms, without_ack_ms) if queue.ready_count else 0
 
     def cause(self) -> str | None:
         """Return one sentence with the cause of the backlog, or None if there is no evident one."""
-        queue, job = self._queue, self._oldest_job
+        queue, job = self._queue, self._overdue_job
         has_ready = queue.counts[READY] or queue.backlog.count
         if has_ready and not self.consumers:
             is_evident = not queue.activity.acked or self.stalled_ms >= GRACE_MS
             return "No consumer is receiving from this queue." if is_evident else None
-        if job is None or not self.overdue_job_ms:
+        if job is None and self._failing is not None:
+            return self._describe_failures(self._failing)
+        if job is None:
             blockage = self._describe_blocked_group() if queue.groups and not has_ready else None
             return blockage or self._describe_rates()
         holder = self._describe_lease(job, "a message")
         if has_ready and self._quiet_ms > self._overdue_ms:
             return f"The consumers settle nothing: {holder}."
         return self._describe_blocked_group() or f"A consumer is slow or hung: {holder}."
+
+    def _retried_ms(self, entry: MessageEntry) -> int:
+        return max(0, self._now_ms - (entry.first_attempt_ms or entry.leased_ms))
+
+    def _is_failing(self, entry: MessageEntry) -> bool:
+        """Return whether a grouped message's retries are overdue."""
+        # A running second attempt may be a healthy long job whose first worker has crashed.
+        has_failed = entry.counted_attempts > (2 if entry.state is LEASED else 0)
+        is_overdue = (
+            self._retried_ms(entry) > GRACE_MS or entry.counted_attempts > DEFAULT_MAX_DELIVERIES
+        )
+        return entry.group is not None and entry.state is not SETTLING and has_failed and is_overdue
 
     def _job_age_ms(self, lease: Leased) -> int:
         activity, key = self._queue.activity, consumer_key(lease.ticket)
@@ -112,6 +148,12 @@ class Diagnosis:
     def _describe_lease(self, lease: Leased, what: str) -> str:
         duration = _format_duration(self._now_ms - lease.leased_ms)
         return f"{holder_of(lease) or 'a consumer'} has held {what} for {duration}"
+
+    def _describe_failures(self, entry: MessageEntry) -> str:
+        failures = entry.counted_attempts - (entry.state is LEASED)
+        times = "once" if failures == 1 else f"{failures:,} times"
+        duration = _format_duration(self._retried_ms(entry))
+        return f"A group is blocked: its first message has failed {times} in {duration}."
 
     def _describe_blocked_group(self) -> str | None:
         """Describe the oldest group that has a due message but does not advance."""

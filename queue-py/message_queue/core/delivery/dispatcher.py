@@ -110,6 +110,8 @@ class Dispatcher:
         prefetch: bool,
         ticket: Ticket | None,
     ) -> None:
+        if entry.attempt > entry.unseen and not entry.first_attempt_ms:
+            entry.first_attempt_ms = entry.leased_ms
         entry.epoch = self._table.epoch
         entry.attempt += 1
         entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 
 import msgspec
+from msgspec.structs import replace
 
 from message_queue.core.delivery.acks import AckHandler
 from message_queue.core.delivery.backlog import INDEX_ROW_BYTES, IndexChunk, IndexView
@@ -336,6 +337,8 @@ class PartitionMachine:
         if (pending := self.pending_change(SETTINGS_PREFIX + op.queue)) is not None:
             old_settings = pending.settings or default_settings(op.queue)
         changes = msgspec.json.decode(op.changes, type=dict[str, object])
+        if "max_deliveries" in changes:  # The mark belongs to the value that is being replaced.
+            old_settings = replace(old_settings, max_deliveries_chosen=msgspec.UNSET)
         if isinstance(sqs := changes.get("sqs"), dict):  # Merge by name. Null removes a name.
             sqs = {**(old_settings.sqs or {}), **sqs}
             changes["sqs"] = {name: text for name, text in sqs.items() if text is not None}

@@ -102,7 +102,8 @@ class Move(IntEnum):
 class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     """The settings of a queue, as set by `PUT /queues/{q}`. None means no limit.
 
-    Messages are dead-lettered only if both `max_deliveries` and `dead_letter` are set.
+    Messages are dead-lettered only if both `max_deliveries` and `dead_letter` are set. A grouped
+    message is dead-lettered only if a user has chosen `max_deliveries`.
 
     Attributes:
         visibility_ms: The default length of a lease. Example: 30000
@@ -111,6 +112,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
         retention_ms: The age at which a message expires. Example: 86400000
         max_length: The number of messages at which produces are rejected. Example: 100000
         sqs: The attributes and tags set through the SQS API. Example: {"DelaySeconds": "5"}
+        max_deliveries_chosen: Present if a user has set `max_deliveries` to its default of 5.
     """
 
     visibility_ms: int = DEFAULT_VISIBILITY_MS
@@ -119,6 +121,14 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     retention_ms: int | None = None
     max_length: int | None = None
     sqs: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    # Release 0.8.0 ignores this field, and drops it when it changes the queue's settings.
+    max_deliveries_chosen: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def max_group_deliveries(self) -> int | None:
+        """The limit for a grouped message. The default would let the rest of its group skip it."""
+        is_chosen = self.max_deliveries != DEFAULT_MAX_DELIVERIES or self.max_deliveries_chosen
+        return self.max_deliveries if is_chosen else None
 
     @property
     def follows_sqs(self) -> bool:
@@ -220,6 +230,8 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """The epoch of the last delivery, or 0. Together with `attempt`, it forms the receipt."""
     leased_ms: int = 0
     """When the last lease began, or 0. The limit on extensions counts from this time."""
+    first_attempt_ms: int = 0
+    """When the first failed attempt that this leader knows began, or 0 until the next delivery."""
     due_ms: int = 0
     """When the current delay or lease ends.
 

@@ -161,12 +161,13 @@ class QueueState:
 
     def is_exhausted(self, entry: MessageEntry, additional: int = 0) -> bool:
         """Return whether `entry` has no deliveries left, counting `additional` future ones."""
-        limit = self.settings.max_deliveries
+        settings = self.settings
+        limit = settings.max_deliveries if entry.group is None else settings.max_group_deliveries
         # Without a dead letter queue, delivery continues so that no message is dropped.
         return (
             limit is not None
             and entry.counted_attempts + additional >= limit
-            and bool(self.settings.dead_letter)
+            and bool(settings.dead_letter)
         )
 
     def expire_lease(self, entry: MessageEntry) -> bool:

@@ -15,6 +15,7 @@ from message_queue.core.delivery.message import (
     DELAYED,
     LEASED,
     SETTLING,
+    MessageEntry,
     MessageMeta,
     decode_meta,
 )
@@ -109,8 +110,10 @@ class Inspector:
                 break
             items.append(item)
             lease = {"consumer": holder_of(item), "held_ms": max(0, self._clock() - item.leased_ms)}
-            count = item.count if type(item) is InFlightBatch else 1
-            details += [lease if item.state is LEASED else {}] * count
+            fields = lease if item.state is LEASED else {}
+            if type(item) is MessageEntry and item.nack_reason:
+                fields["nack_reason"] = item.nack_reason
+            details += [fields] * (item.count if type(item) is InFlightBatch else 1)
         slices = await self._reader.slices(items)
         if slices is None:
             return None
@@ -142,5 +145,8 @@ class Inspector:
             if origin and parse_id(origin.source_id)
             else message_id(partition, message.first)
         )
-        fields = msgspec.json.encode({"sqs_id": message_uuid(original_id), **details})
-        return b"%b,%b" % (render_message(partition, message, with_receipt=False)[:-1], fields[1:])
+        fields = {"sqs_id": message_uuid(original_id), **details}
+        if origin:  # A dead letter already has this field, from its source queue.
+            fields.pop("nack_reason", None)
+        text = render_message(partition, message, with_receipt=False)
+        return b"%b,%b" % (text[:-1], msgspec.json.encode(fields)[1:])
