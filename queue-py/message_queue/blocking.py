@@ -4,7 +4,7 @@
 
     q = QueueClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"])
     q.produce("jobs", {"resize": "cat.png"})
-    for message in q.consume("jobs", prefetch=1, retry_delay=2):
+    for message in q.consume("jobs", prefetch=1):
         try:
             with message:  # Acks on success. Nacks if the block raises.
                 resize(message.body)
@@ -48,6 +48,7 @@ from message_queue.vendor.nodekit.client.runtime.background import Pending, shar
 from message_queue.vendor.nodekit.client.runtime.blocking import (
     Blocking,
     Wrapped,
+    run,
     signature_of,
     submit,
     wrap_coroutine,
@@ -161,7 +162,8 @@ class Message(Wrapped[client.Message]):
 
     Use it as a context manager. The message is acked when the block completes. If the block raises
     an exception, the message is nacked and the exception propagates. Alternatively, call one of
-    `ack`, `nack` and `give_back`, once.
+    `ack`, `nack` and `give_back`, once. If the message has a group, and another consumer has
+    received it meanwhile, entering the block raises `LeaseLost`.
 
     OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
     span between receiving the message and entering the block, that span stays current instead.
@@ -187,7 +189,14 @@ class Message(Wrapped[client.Message]):
     give_back = _wrap_settlement(client.Message.give_back)
 
     def __enter__(self) -> Self:
-        delivery_of(self._inner).worker = current_thread()
+        delivery = delivery_of(self._inner)
+        if delivery.needs_confirmation:
+            try:
+                run(delivery.confirm_or_return())
+            except BaseException:  # A signal handler can raise before or after the coroutine runs.
+                shared_loop().call_soon(delivery.release_if_unsettled)
+                raise
+        delivery.worker = current_thread()
         if self._detach_trace is None:
             self._detach_trace = tracing.attach(self.headers, self._loop_span)
         return self

@@ -2,8 +2,8 @@
 
 The shop survives the following faults, each of which `scripts/tests/test_shop.py` causes:
 
-* If the database is away for 10 s, each order is still shipped once. The worker passes
-  `retry_delay`, and checks for an earlier shipment.
+* If the database is away for 10 s, each order is still shipped once. The client delays each
+  retry, and the worker checks for an earlier shipment.
 * If one order always fails or exits, only that order becomes a dead letter. The worker catches
   exceptions outside `with message`. After an exit, a supervisor such as systemd must restart it.
 * If the event loop blocks, or 2,000 requests arrive together, no lock times out, and each price is

@@ -48,7 +48,7 @@ def main() -> None:
             store.login_jwt("shop", jwt_file=jwt_file)
         log.info("waiting for orders")
         # A failed order waits for 2, 4, 8 and 16 s, and then moves to `orders.dead`.
-        for message in queue.consume("orders", retry_delay=2):
+        for message in queue.consume("orders"):
             try:
                 with message:
                     ship(message.body, locks, store)

@@ -18,7 +18,7 @@ from message_queue.cli.program import (
     path_of,
 )
 from message_queue.client import Message, QueueClient, QueueError, Refused
-from message_queue.client._retries import backoff_ms
+from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import from_node_error
 from message_queue.client.message import delivery_of
@@ -96,9 +96,11 @@ class _Inbox:
 
 
 @asynccontextmanager
-async def _subscribe(client: QueueClient, queue: str, prefetch: int) -> AsyncIterator[_Inbox]:
+async def _subscribe(
+    client: QueueClient, queue: str, prefetch: int, retry_s: float = DEFAULT_RETRY_DELAY_S
+) -> AsyncIterator[_Inbox]:
     async with (
-        aclosing(client.consume(queue, prefetch=prefetch)) as messages,
+        aclosing(client.consume(queue, prefetch=prefetch, retry_delay=retry_s)) as messages,
         aclosing(_Inbox(messages, SharedUrls(client._settings), queue)) as inbox,
     ):
         yield inbox
@@ -201,7 +203,7 @@ def _body_text(message: Message) -> str:
     "--retry",
     "retry_s",
     type=Seconds(0),
-    default=1.0,
+    default=DEFAULT_RETRY_DELAY_S,
     show_default=True,
     help="Seconds before a failed message is retried. Doubles with each attempt.",
 )
@@ -236,8 +238,9 @@ def work(
 
     If COMMAND exits with 0, the message is acknowledged. Otherwise, it is retried. After the
     queue's max_deliveries (5 by default), it moves to QUEUE.dead, with COMMAND's exit code as the
-    reason. If COMMAND cannot be started, the message stays in the queue, and the worker's exit code
-    is 126 or 127.
+    reason. A message with a group is retried until it succeeds, unless max_deliveries has been set.
+    If COMMAND cannot be started, the message stays in the queue, and the worker's exit code is 126
+    or 127.
 
     The worker outlasts outages. If it loses a message's lease or cannot acknowledge the message, it
     prints a warning, and the message may be delivered again. COMMAND is allowed to finish, unless
@@ -251,12 +254,12 @@ def work(
     """  # noqa: D301 - click's \b marker needs a regular string
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
-        worker = _Worker(runner, argv, retry_s)
+        worker = _Worker(runner, argv)
         async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
             try:
                 async with (
                     asyncio.TaskGroup() as group,
-                    _subscribe(client, queue, jobs) as inbox,
+                    _subscribe(client, queue, jobs, retry_s) as inbox,
                 ):
                     await worker.dispatch(inbox, idle_s, group)
             except asyncio.CancelledError:
@@ -309,13 +312,10 @@ class _Worker:
         start_failure: Why the command could not be started, if that has happened.
     """
 
-    def __init__(
-        self, runner: subprocesses.CommandRunner, argv: tuple[str, ...], retry_s: float
-    ) -> None:
+    def __init__(self, runner: subprocesses.CommandRunner, argv: tuple[str, ...]) -> None:
         self.start_failure: subprocesses.CannotStart | None = None
         self._runner = runner
         self._argv = argv
-        self._retry_s = retry_s
 
     async def dispatch(self, inbox: _Inbox, idle_s: float | None, group: asyncio.TaskGroup) -> None:
         """Start a task in `group` for each message.
@@ -386,6 +386,4 @@ class _Worker:
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )
-            await message.nack(
-                backoff_ms(self._retry_s, message.attempt), reason=_describe_exit(exit_code)
-            )
+            await message.nack(delivery.retry_delay_ms, reason=_describe_exit(exit_code))

@@ -2,7 +2,7 @@
 
     async with QueueClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"]) as q:
         await q.produce("jobs", {"resize": "cat.png"})
-        async for message in q.consume("jobs", prefetch=10, retry_delay=2):
+        async for message in q.consume("jobs", prefetch=10):
             try:
                 async with message:  # Acks on success. Nacks if the block raises.
                     resize(message.body)

@@ -11,6 +11,12 @@ concurrent handlers has caused a crash, so a suspect message runs alone on its l
 A redelivery of a message that the client is still processing only replaces the receipt. If messages
 were delayed in the network, or stayed unread while the event loop was blocked, the client confirms
 their leases before it starts them.
+
+An owner shares its leases with the replicas only periodically. After a failover, its successor can
+therefore give a message to another consumer, and then the rest of that message's group. The client
+trusts the lease of a grouped message only for a time that is shorter than a failover, and confirms
+the lease if the job starts later. It is not enough to confirm after a change of the link, because
+the client can notice a frozen owner later than the replicas do.
 """
 
 import asyncio
@@ -35,6 +41,12 @@ log = logging.getLogger(__name__)
 
 DRIFT_SHARE = 0.01
 """The share of a lease by which a loss is reported early, because a node's clock may run faster."""
+GROUP_TRUST_MS = 250
+"""How long after its delivery or confirmation a grouped message may start.
+
+A replica votes for no successor until 400 ms after the owner has failed, which is the leader lease
+minus the heartbeat interval.
+"""
 
 
 class DeliveryFields(msgspec.Struct, frozen=True):
@@ -146,6 +158,10 @@ class Delivery:
         """The duration of the last successful `extend`."""
         self._is_confirmed = fields.receipt.endswith(".1")
         """True for a first delivery, whose receipt ends with `.1`, or after `begin` succeeded."""
+        self._trusted_until_ms = leased_ms + GROUP_TRUST_MS
+        """The monotonic time until which no successor can have delivered the message again."""
+        self._confirmation_ms = 0
+        """How long the last confirmation of the lease took, or 0 if there was none."""
 
     async def extend(self, visibility_ms: int) -> None:
         """Set the remaining duration of the lease. Raise `LeaseLost` if the lease was lost."""
@@ -214,6 +230,11 @@ class Delivery:
         return deliveries - self.fields.attempt >= MAX_UNCOUNTED_DELIVERIES
 
     @property
+    def may_be_overtaken(self) -> bool:
+        """Whether a later message of this one's group may have started without a known loss."""
+        return self.fields.group_id is not None and monotonic_ms() >= self._trusted_until_ms
+
+    @property
     def can_start(self) -> bool:
         """Whether processing can start without first calling `begin`.
 
@@ -221,7 +242,9 @@ class Delivery:
         keeper to extend it.
         """
         return (
-            self._is_confirmed and monotonic_ms() < self.leased_until_ms - self.visibility_ms // 3
+            self._is_confirmed
+            and monotonic_ms() < self.leased_until_ms - self.visibility_ms // 3
+            and not self.may_be_overtaken
         )
 
     async def begin(self) -> None:
@@ -230,14 +253,56 @@ class Delivery:
         If the lease is gone, set `lost`. After this call, a crash of the consumer counts as an
         attempt.
         """
-        started_ms = monotonic_ms()
-        reply = await self._request("extend", visibility_ms=self.visibility_ms, begun=True)
+        receipt = self.receipt
+        reply = await self.confirm(begun=True)
         if reply.status in (400, 404, 409):  # 400 means that the 12-hour limit was reached.
-            self.lost = True
+            self.lost = receipt == self.receipt  # Otherwise, `renew` has adopted a new lease.
         else:
             check(reply)
-            self.leased_until_ms = started_ms + self.visibility_ms
             self._is_confirmed = True
+
+    async def confirm(self, *, begun: bool = False) -> Reply:
+        """Extend the lease, and trust it again if the server accepts the receipt."""
+        started_ms = monotonic_ms()
+        visibility_ms = max(self.visibility_ms, self.extended_until_ms - started_ms)
+        reply = await self._request("extend", visibility_ms=visibility_ms, begun=begun)
+        if reply.status == 200:
+            self.leased_until_ms = started_ms + self.visibility_ms
+            # A response that was read late proves nothing about the present, so the confirmation
+            # must be repeated. The delay is excused if it recurs, or no job could start on a slow
+            # network.
+            elapsed_ms = monotonic_ms() - started_ms
+            excused_ms, self._confirmation_ms = min(elapsed_ms, self._confirmation_ms), elapsed_ms
+            self._trusted_until_ms = started_ms + excused_ms + GROUP_TRUST_MS
+        return reply
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether the message's block must call `confirm_or_return` before its job starts."""
+        return self.may_be_overtaken and not (self.settled or self.session.is_inherited)
+
+    async def confirm_or_return(self) -> None:
+        """Confirm the lease of a message that has waited in the application, as in a thread pool.
+
+        If that fails, return the message to its queue, because its block does not start.
+
+        Raises:
+            LeaseLost: Another consumer may have processed the message.
+        """
+        try:
+            while self.needs_confirmation and not self.lost:
+                await self.begin()
+            if self.lost:
+                raise LeaseLost(self.id)
+        except BaseException:
+            self.release_if_unsettled()
+            raise
+
+    def release_if_unsettled(self) -> None:
+        """Return a message whose job has not started, without waiting for the response."""
+        if not self.settled:
+            self.is_abandoned = True
+            self.settle_in_background("release")
 
     def renew(self, raw: DeliveryFields, leased_ms: int, visibility_ms: int) -> None:
         """Adopt a new delivery of this message, which the client received while still holding it.

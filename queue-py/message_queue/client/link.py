@@ -414,12 +414,9 @@ class Link(Receiver):
             self._quiet_s = 0.0
             return
         self._quiet_s += elapsed_s
-        age_ms = monotonic_ms() - self._pinged_ms
-        if any(
-            age_ms >= min(subscription.visibility_ms / PINGS_PER_LEASE, MAX_PING_INTERVAL_MS)
-            for subscription in self.subscriptions.values()
-        ):
-            self.ping()
+        if self.subscriptions:
+            lease_ms = min([item.visibility_ms for item in self.subscriptions.values()])
+            self.ping_if_older(min(lease_ms / PINGS_PER_LEASE, MAX_PING_INTERVAL_MS))
         if self._ping_sent_s is None:
             ping_after_s = BUSY_PING_S if self.pending else IDLE_PING_S
             if self._quiet_s >= ping_after_s:
@@ -431,6 +428,11 @@ class Link(Receiver):
             log.info("%s has not responded for %.1f s", self.node.url, self._quiet_s)
             self.is_late = True
             self._listener.on_change(self)
+
+    def ping_if_older(self, age_ms: float) -> None:
+        """Send a ping if the last one was sent at least `age_ms` ago."""
+        if monotonic_ms() - self._pinged_ms >= age_ms:
+            self.ping()
 
     def ping(self) -> None:
         """Send a ping with the current time, ahead of the batched items."""

@@ -27,6 +27,10 @@ class Message(AsyncOnly):
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
 
+    If a message with a group is older than a quarter of a second, entering its block first confirms
+    the lease. If another consumer has received the message meanwhile, that raises `LeaseLost`, and
+    the block does not run.
+
     The block's nack reports the exception's type and the innermost line of your own code as its
     reason. The exception's text is not sent, because it can contain secrets.
 
@@ -38,14 +42,14 @@ class Message(AsyncOnly):
 
     An interruption does count if the same client cancels the same message a second time, or if the
     message has already had 15 deliveries that did not count. A job that always hangs or exits
-    therefore still becomes a dead letter.
+    therefore still uses up its attempts.
 
     If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
     job's child tasks in a `TaskGroup`, which raises their exit inside the block. With `gather`, the
     exit looks like a shutdown.
 
     A crash during the first delivery does not count as an attempt, because the server cannot know
-    which prefetched message caused it.
+    which prefetched message caused it. It does count if the client had to confirm the lease.
 
     An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
     current span already belongs to that trace, it remains the parent. If you start a span between
@@ -252,6 +256,8 @@ class Message(AsyncOnly):
         await self._delivery.settle("release")
 
     async def __aenter__(self) -> Self:
+        if self._delivery.needs_confirmation:
+            await self._delivery.confirm_or_return()
         self._delivery.worker = asyncio.current_task()
         if self._detach_trace is None:
             self._detach_trace = tracing.attach(self.headers, self._loop_span)
@@ -287,8 +293,6 @@ class Message(AsyncOnly):
         else:
             # A timeout or a task group ends only the wait for a thread, and not its work.
             delivery.is_abandoned |= isinstance(error, TimeoutError | ExceptionGroup)
-            now_s = asyncio.get_running_loop().time()
-            delivery.session.retry_monitor.on_failure(self.queue, self.id, now_s)
             try:
                 await self.nack(delivery.retry_delay_ms, reason=describe_failure(error))
             except QueueError as nack_error:

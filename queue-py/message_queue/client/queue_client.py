@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
 
+from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
 from message_queue.client.delivery import check
 from message_queue.client.errors import QueueError, Refused, from_node_error
 from message_queue.client.items import Reply
@@ -356,7 +357,7 @@ class QueueClient(AsyncOnly):
         prefetch: int = 10,
         visibility: Duration | None = None,
         visibility_ms: int | None = None,
-        retry_delay: Duration = 0,
+        retry_delay: Duration = DEFAULT_RETRY_DELAY_S,
         overlap_acks: bool = False,
     ) -> AsyncGenerator[Message]:
         """Iterate over a queue's messages as they arrive, until the client is closed.
@@ -383,9 +384,8 @@ class QueueClient(AsyncOnly):
             retry_delay: How long a message waits for its second attempt if its block raises an
                 exception, in seconds or as a `timedelta`. The delay doubles with each further
                 attempt, and never exceeds one hour. A waiting message does not count toward
-                `prefetch`, but it holds up the rest of its group. By default, the retry is
-                immediate, and the client logs one warning for each queue in which a message fails
-                twice within a second.
+                `prefetch`, but it holds up the rest of its group. The default is 2 seconds, and 0
+                retries immediately.
             overlap_acks: Whether the end of a message's block sends the ack without waiting until
                 it is stored, so that the next job starts sooner. At most `prefetch` jobs are then
                 running or unconfirmed, and a crash can repeat that many. A failed ack raises no

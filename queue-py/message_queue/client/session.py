@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from message_queue.client._producing import Producer
-from message_queue.client._retries import RetryMonitor
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
@@ -51,7 +50,6 @@ class Session:
         self.consumers: dict[Consumer, None] = {}
         self.acks: dict[asyncio.Task[None], None] = {}
         self.suspect: Delivery | None = None
-        self.retry_monitor = RetryMonitor()
         self._settings = settings
         self._generation = forking.generation()
         self._subscriptions: list[Subscription] = []

@@ -10,12 +10,14 @@ and without counting an attempt.
 
 import asyncio
 import logging
+import math
 import secrets
 from collections import deque
 from collections.abc import Coroutine
+from itertools import islice
 from typing import Any
 
-from message_queue.client.delivery import Delivery, DeliveryBatch, delivered_decoder
+from message_queue.client.delivery import GROUP_TRUST_MS, Delivery, DeliveryBatch, delivered_decoder
 from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer
@@ -28,6 +30,7 @@ log = logging.getLogger(__name__)
 
 REVOKE_TIMEOUT_S = 30.0
 """How long to try a revoke. Lost deliveries also return when their leases expire."""
+GROUP_PING_INTERVAL_MS = GROUP_TRUST_MS // 5
 
 
 class Subscription:
@@ -44,7 +47,7 @@ class Subscription:
         queue: str,
         prefetch: int,
         visibility_ms: int | None,
-        retry_delay_s: float = 0.0,
+        retry_delay_s: float,
         *,
         overlaps_acks: bool = False,
     ) -> None:
@@ -69,6 +72,10 @@ class Subscription:
         self._unsettled = 0
         """Number of unsettled messages, including those in the buffer."""
         self._unsent_credit = 0
+        self._confirmation_size = 1
+        """The number of buffered messages that the last confirmation of leases covered."""
+        self._confirmed_s = -math.inf
+        """The event loop's time at which that confirmation ended."""
         self._arrived = asyncio.Event()
         """Wakes `next` after a delivery, a confirmed ack, an error or `close`."""
         self._closed = False
@@ -157,9 +164,10 @@ class Subscription:
         batch = None
         if item.receipt is not None and len(item.messages) > 1:
             batch = DeliveryBatch(self, item.receipt, len(item.messages))
-        held = self.session.held
+        held, has_groups = self.session.held, False
         for raw in item.messages:
             fields = delivered_decoder.decode(raw)
+            has_groups |= fields.group_id is not None
             existing = held.get(fields.id)
             if existing is not None:
                 existing.renew(fields, leased_ms, self.visibility_ms)
@@ -168,6 +176,9 @@ class Subscription:
             delivery = held[fields.id] = Delivery(fields, self, batch, leased_ms)
             self._buffer.append(delivery)
             self._unsettled += 1
+        if has_groups and self.link is not None:
+            # The age of a delivery counts from a ping, so the next ones need a recent one.
+            self.link.ping_if_older(GROUP_PING_INTERVAL_MS)
         if self._consumer is not None:
             self._consumer.received += 1
         self._arrived.set()
@@ -223,12 +234,24 @@ class Subscription:
             self.session.suspect = None
         if not delivery.can_start:
             try:
-                await delivery.begin()
+                await asyncio.gather(delivery.begin(), *self._confirm_ahead())
             except (OutcomeUnknown, Unavailable, Refused) as error:
                 if self._error is not None:
                     raise self._error from None
                 # These errors normally follow a timeout, so the caller's loop does not spin.
                 log.warning("cannot confirm the lease on message %s: %s", delivery.id, error)
+            self._confirmed_s = self.session.loop.time()
+
+    def _confirm_ahead(self) -> list[Coroutine[Any, Any, Reply]]:
+        """Return the confirmations for the grouped messages that will start soon after the next.
+
+        With one round trip for each job, a buffer of short jobs would stay too old once it has been
+        delayed. The number doubles for as long as the jobs start before their confirmations expire.
+        """
+        is_fast = self.session.loop.time() - self._confirmed_s < GROUP_TRUST_MS / 1000
+        self._confirmation_size = min(2 * self._confirmation_size, self._prefetch) if is_fast else 1
+        following = islice(self._buffer, 1, self._confirmation_size)
+        return [delivery.confirm() for delivery in following if delivery.fields.group_id]
 
     def free_slot(self) -> None:
         """Record that a message was settled, which frees one credit."""

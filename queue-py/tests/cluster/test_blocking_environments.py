@@ -158,6 +158,23 @@ assert message.settled
 with next(client.consume(queue)) as message:
     assert message.body == 2
 """
+LOST_BEFORE_BLOCK = """
+from urllib.request import Request, urlopen
+from message_queue.blocking import LeaseLost
+for group in "ab":
+    client.produce(queue, group, group_id=group)
+messages = client.consume(queue)
+kept, lost = next(messages), next(messages)
+urlopen(Request(url + "/ack", f'{{"message_id":"{lost.id}","receipt":"{lost.receipt}"}}'.encode()))
+time.sleep(0.3)
+with kept:
+    pass
+try:
+    with lost:
+        sys.exit("the job has started")
+except LeaseLost:
+    assert lost.lost and lost.settled
+"""
 UNREAD_AT_EXIT = """
 import asyncio, message_queue
 
@@ -197,7 +214,7 @@ threading.Thread(target=after_main_thread).start()
 BLOCKING_JOB = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 client.produce_many(queue, [0, 1])
-for message in client.consume(queue):
+for message in client.consume(queue, retry_delay=0):
     with message:
         {}
         while True:
@@ -211,7 +228,7 @@ async def main():
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, sys.exit, 1)
     async with message_queue.QueueClient(url) as client:
         await client.produce_many(queue, [0, 1])
-        async for message in client.consume(queue):
+        async for message in client.consume(queue, retry_delay=0):
             async with message:
                 {}
                 await asyncio.Event().wait()
@@ -241,7 +258,7 @@ sys.exit(1)
 THREADS_THAT_ALWAYS_EXIT = """
 def work():
     with QueueClient(url) as own_client:
-        for message in own_client.consume(queue):
+        for message in own_client.consume(queue, retry_delay=0):
             with message:
                 attempts.append(message.attempt)
                 sys.exit(1)
@@ -438,6 +455,11 @@ async def test_forked_child_receives_none_of_the_prefetched_messages(
 async def test_client_reconnects_after_it_was_closed_inside_a_block(cluster: Cluster) -> None:
     assert await run(cluster, "reopened", CLOSE_IN_BLOCK) == 0
     assert await counts(cluster, "reopened") == (0, 0)
+
+
+async def test_block_of_a_lost_grouped_message_does_not_start(cluster: Cluster) -> None:
+    assert await run(cluster, "waited", LOST_BEFORE_BLOCK) == 0
+    assert await counts(cluster, "waited") == (0, 0)
 
 
 async def test_delivery_that_is_unread_at_exit_returns_to_its_queue(cluster: Cluster) -> None:

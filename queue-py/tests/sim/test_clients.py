@@ -154,7 +154,7 @@ def test_repeatedly_canceled_message_is_dead_lettered(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         async def work() -> None:
             async with world.client() as client:
-                async for message in client.consume("jobs", prefetch=1):
+                async for message in client.consume("jobs", prefetch=1, retry_delay=0):
                     with suppress(TimeoutError):
                         async with asyncio.timeout(0.1), message:
                             await asyncio.sleep(60 if message.body == 0 else 0)

@@ -15,21 +15,16 @@ pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 @pytest.mark.parametrize(
-    ("options", "nacks", "delays_s", "warning_count"),
+    ("options", "nacks", "delays_s"),
     [
-        ({}, False, [0, 0, 0, 0], 2),
-        ({"retry_delay": 1}, False, [1, 2, 4, 8], 0),
-        ({"retry_delay": timedelta(seconds=2)}, False, [2, 4, 8, 16], 0),
-        ({"retry_delay": 2}, True, [0, 0, 0, 0], 0),
+        ({}, False, [2, 4, 8, 16]),
+        ({"retry_delay": 0}, False, [0, 0, 0, 0]),
+        ({"retry_delay": timedelta(seconds=1)}, False, [1, 2, 4, 8]),
+        ({}, True, [0, 0, 0, 0]),
     ],
 )
 def test_delays_between_attempts(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    options: dict[str, Any],
-    nacks: bool,
-    delays_s: list[int],
-    warning_count: int,
+    tmp_path: Path, options: dict[str, Any], nacks: bool, delays_s: list[int]
 ) -> None:
     starts_s: dict[str, list[float]] = {}
 
@@ -54,7 +49,6 @@ def test_delays_between_attempts(
     simulate(1, tmp_path, scenario)
     for times_s in starts_s.values():
         assert [round(later - earlier) for earlier, later in pairwise(times_s)] == delays_s
-    assert caplog.text.count("retry_delay") == warning_count
 
 
 def test_groups_stay_in_order_through_an_outage_of_the_database(tmp_path: Path) -> None:
@@ -66,7 +60,7 @@ def test_groups_stay_in_order_through_an_outage_of_the_database(tmp_path: Path) 
                 await client.produce_many("jobs", range(20), group_id="a")
                 await client.produce_many("jobs", range(20, 60))
                 recovery_s = world.loop.time() + 10
-                async for message in client.consume("jobs", retry_delay=2):
+                async for message in client.consume("jobs"):
                     with suppress(ConnectionError):
                         async with message:
                             if world.loop.time() < recovery_s:

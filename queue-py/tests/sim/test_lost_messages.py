@@ -11,14 +11,16 @@ from queue_support.sim.client_world import simulate
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
-def run_job(tmp_path, job, *, visibility=6, seed=1):
+def run_job(tmp_path, job, *, visibility=6, seed=1, **options):
     """Call `job(world, message)` for a queue's only message, and return the final counts."""
 
     async def scenario(world):
         async def work():
             async with (
                 world.client() as client,
-                aclosing(client.consume("jobs", prefetch=1, visibility=visibility)) as messages,
+                aclosing(
+                    client.consume("jobs", prefetch=1, visibility=visibility, **options)
+                ) as messages,
             ):
                 await job(world, await anext(messages))
 
@@ -126,7 +128,7 @@ def test_block_that_may_leave_a_thread_behind_reports_a_loss(tmp_path, error, is
                 raise error
         assert message.lost == is_lost
 
-    assert run_job(tmp_path, job) == (1, 0, 0)
+    assert run_job(tmp_path, job, retry_delay=0) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.5, 3, 10])
@@ -192,7 +194,10 @@ def test_purge_is_noticed_during_an_explicit_extension(tmp_path):
 def test_job_that_always_hangs_becomes_a_dead_letter(tmp_path, ending):
     async def scenario(world):
         async def work():
-            async with world.client() as client, aclosing(client.consume("jobs")) as messages:
+            async with (
+                world.client() as client,
+                aclosing(client.consume("jobs", retry_delay=0)) as messages,
+            ):
                 message = await anext(messages)
                 attempts.append(message.attempt)
                 if ending == "cancellation":
