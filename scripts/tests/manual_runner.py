@@ -73,6 +73,8 @@ class ManualRunner(ExitStack):
         await self.wait_until_ready()
         output = self._bash(command.replace("python main.py", shlex.join(self._main_command)))
         assert ('{"error"' in output) == ('{"error"' in expected), (command, output)
+        if receipt := re.search(r'"receipt":"([\d.]+)"', expected):  # A later command sends it.
+            self.replacements[receipt[1]] = json.loads(output.splitlines()[-1])["receipt"]
         if expected and not is_abbreviated(expected):
             documented = json.loads(self._substitute(expected))
             actual = json.loads(output.splitlines()[-1])
