@@ -39,7 +39,8 @@ async def test_node_is_safe_to_stop(service, tmp_path):
     program = LAYOUTS[service].package.replace("_", "-")
     examples = shell_commands("docs/upgrading.md", "Restart a node")
     ((command, expected),) = (example for example in examples if example[0].startswith(program))
-    async with service_cluster(service, main_file_of(service), tmp_path) as cluster:
+    env = {"SECURE_STORE_NODE_REPLICATION": "available"}  # A strict pair is never safe to stop.
+    async with service_cluster(service, main_file_of(service), tmp_path, env) as cluster:
 
         async def read_approval():
             code, output = await run_tool(service, cluster, *command.split()[1:])

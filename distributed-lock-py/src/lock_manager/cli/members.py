@@ -19,10 +19,6 @@ from lock_manager.vendor.nodekit.client.admin_client import RejectedError
 _UNAVAILABLE_ROLES = ("unreachable", "rejected", "disconnected")
 _TRANSIENT_REASONS = ("in_progress", "not_ready", "transferring")
 
-_ADD_HELP = """
-If the nodes have tokens but no cluster secret, a new node is added only when an admin runs this
-command. The node logs the arguments to use.
-"""
 _REMOVE_HELP = """
 The cluster refuses the removal if the remaining nodes that can vote now would not be a majority,
 unless you pass --force.
@@ -37,7 +33,6 @@ class LockMembers(Adapter):
 
     # Scripts may read this released table by position. `role` implies `state` and `connected`.
     columns = ("id", "position", "role", "raft_addr", "http_addr", "applied_index")
-    add_help = _ADD_HELP
     remove_help = _REMOVE_HELP
     add_options = (
         click.Option(
