@@ -34,7 +34,8 @@ class LostFileError(OSError):
 
 def describe_damage(path: Path, problem: object) -> str:
     """Return the sentence with which the log, `/readyz` and a refusal report a damaged file."""
-    return f"{path} is damaged: {problem}"
+    # sqlite3 quotes text that it cannot decode. That may be a key, and `/readyz` needs no token.
+    return f"{path} is damaged: {str(problem).partition(' with text ')[0]}"
 
 
 def describe_remedy(config: Config) -> str:

@@ -14,7 +14,7 @@ from mesi_cache.storage.database import database_check, row_checksums
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.epoch_file import EpochRecord
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
-from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.integrity.damage import DamageError, describe_damage
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.integrity.salvage import salvage
 from mesi_cache.storage.store import SaveBatch
@@ -100,6 +100,15 @@ def test_export_detects_an_altered_key_that_is_not_selected(database: Path, tabl
         connection.execute(f"UPDATE {table} SET key = 'kez7' WHERE key = 'key7'")  # noqa: S608 - constants
     with closing(SqliteFile(database, "me", "sqlite")) as file, pytest.raises(DamageError):
         file.export_page("main_memory:", lambda _: ())
+
+
+def test_report_of_an_undecodable_key_does_not_quote_it(database: Path) -> None:
+    with closing(SqliteFile(database, "me", "sqlite")) as file:
+        with closing(sqlite3.connect(database, isolation_level=None)) as connection:
+            connection.execute("UPDATE main_memory SET key = key || x'ff' WHERE key = 'key7'")
+        with pytest.raises(sqlite3.Error, match="key7") as raised:
+            file.list_keys("", "", 1000)
+    assert "key7" not in describe_damage(database, raised.value)
 
 
 def test_rescue_keeps_the_rows_outside_a_zeroed_page(database: Path) -> None:

@@ -178,7 +178,9 @@ def startup_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (CorruptStoreError, sqlite3.Error, *VALUE_ERRORS) as error:
-        text = " ".join(str(error).split())
+        # sqlite3 quotes text that it cannot decode. That may name a lock, and `/readyz` reports
+        # this error without a token.
+        text = " ".join(str(error).partition(" with text ")[0].split())
         kind = classify_read(error) if isinstance(error, sqlite3.Error) else ErrorKind.DAMAGED
         if kind is ErrorKind.FULL:
             raise StoreError(f"{file}: {text}; is the disk full?") from error

@@ -226,3 +226,14 @@ async def test_stop_on_a_full_disk_acknowledges_nothing(tmp_path: Path) -> None:
     store._database.close_files()
     on_durable.assert_not_called()
     assert not load_store(tmp_path).restored.entries
+
+
+def test_report_of_an_undecodable_entry_names_no_lock(tmp_path: Path) -> None:
+    """One flipped bit turns a BLOB into text, and `/readyz` reports the damage without a token."""
+    with filled_database(tmp_path):
+        pass
+    with closing(sqlite3.connect(tmp_path / DATABASE_FILE, isolation_level=None)) as connection:
+        connection.execute("UPDATE entries SET payload = 'payroll' || x'ff'")
+    problem = inspect_store(tmp_path).inspection.problem
+    assert "decode" in problem
+    assert "payroll" not in problem
