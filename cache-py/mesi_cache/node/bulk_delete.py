@@ -17,7 +17,6 @@ import asyncio
 from collections import defaultdict
 
 from mesi_cache.api.service import BulkDeletion, KeyPage
-from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.queries import Queries
@@ -27,7 +26,6 @@ from mesi_cache.transport.wire import DeleteRequest, DeleteResponse
 MIN_KEYS = 500  # Fewer keys are deleted in the ordinary way, whose count is exact in a failover.
 REQUEST_TTL_MS = 1_250
 REPLY_TIMEOUT_S = 1.5
-POLL_INTERVAL_S = 0.002
 
 # The number of deleted values and the keys that remain, or None if the outcome is unknown.
 type _Result = tuple[int, list[str]] | None
@@ -80,15 +78,7 @@ class BulkDeleter:
         result = machine.delete_uncached(step, dict(zip(request.keys, records, strict=True)))
         self._executor.execute(step)
         # This also waits for earlier deletes, whose keys were skipped because they have no value.
-        position, replication = memory.log.appended, machine.replication
-        last_batch = replication.shipper.last_index
-        deadline_ms = step.now_ms + REPLY_TIMEOUT_S * 1000
-        # A new epoch stops the wait for a backup, although the backup may lack the deletes.
-        while machine.epoch == epoch and now_ms() < deadline_ms:
-            if memory.log.committed >= position and replication.shipper.is_confirmed(last_batch):
-                return result
-            await asyncio.sleep(POLL_INTERVAL_S)
-        return None
+        return result if await self._executor.wait_until_durable(REPLY_TIMEOUT_S) else None
 
     async def _respond(self, request: DeleteRequest) -> DeleteResponse:
         return DeleteResponse(request.request_id, await self._delete(request))

@@ -64,6 +64,7 @@ log = logging.getLogger(__name__)
 
 MIN_TICK_DELAY_MS = 5
 TICK_INTERVAL_MS = 20  # The shortest interval between two ticks.
+DURABILITY_POLL_INTERVAL_S = 0.002
 STOPPING = "This node is stopping"
 
 
@@ -164,6 +165,19 @@ class StepExecutor(StorageListener):
             self._execute(step)
         except InvariantViolation as violation:
             self._halt_for(violation)
+
+    async def wait_until_durable(self, timeout_s: float) -> bool:
+        """Wait until the writes so far are committed here and at their backups, or return False."""
+        machine, commit_log = self._machine, self._memory.log
+        epoch, replication = machine.epoch, machine.replication
+        position, last_batch = commit_log.appended, replication.shipper.last_index
+        deadline_ms = now_ms() + timeout_s * 1000
+        # A new epoch stops the wait for a backup, although the backup may lack the writes.
+        while machine.epoch == epoch and now_ms() < deadline_ms:
+            if commit_log.committed >= position and replication.shipper.is_confirmed(last_batch):
+                return True
+            await asyncio.sleep(DURABILITY_POLL_INTERVAL_S)
+        return False
 
     def _execute(self, step: Step) -> None:
         self._machine.finish(step)

@@ -18,6 +18,7 @@ from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Unavailable
+from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
@@ -36,10 +37,16 @@ class KeyListing:
     """Both sides of the listing protocol on one member."""
 
     def __init__(
-        self, machine: Machine, memory: MainMemory, peers: Peers, queries: Queries
+        self,
+        machine: Machine,
+        memory: MainMemory,
+        executor: StepExecutor,
+        peers: Peers,
+        queries: Queries,
     ) -> None:
         self._machine, self._me = machine, machine.settings.me
         self._memory = memory
+        self._executor = executor
         self._peers = peers
         self._queries = queries
         queries.serve(KeysRequest, self._list_local_keys, MAX_RUNNING_LISTINGS)
@@ -94,7 +101,9 @@ class KeyListing:
             # If the file is busy or damaged, the response has no keys, and the caller retries.
             with suppress(StoreUnavailableError):
                 keys = await self._memory.loader.list_keys(request.prefix, request.after, PAGE_SIZE)
-                if self._scope_id() == request.scope:
+                # A key is omitted as soon as its delete is logged, which a failure can still undo.
+                is_durable = await self._executor.wait_until_durable(REPLY_TIMEOUT_S)
+                if is_durable and self._scope_id() == request.scope:
                     return KeysResponse(request.request_id, keys, now_ms())
         return KeysResponse(request.request_id, None)
 

@@ -175,7 +175,6 @@ class NodeDriver(ClientCalls):
         self.near_sessions = NearSessions(
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
-        self._key_listing = KeyListing(machine, memory, peers, queries)
         self._cluster_view = ClusterView(
             config.node_id,
             machine,
@@ -189,6 +188,7 @@ class NodeDriver(ClientCalls):
         self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)
         self.guard = DirectoryGuard(resources, machine, memory, executor, peers, conflicts)
         # The handlers' methods that a component implements by itself.
+        self._key_listing = KeyListing(machine, memory, executor, peers, queries)
         self.delete_uncached = BulkDeleter(machine, memory, executor, queries).delete_uncached
         self.lines = self._diagnostics.lines
         self.directory = self._diagnostics.directory
