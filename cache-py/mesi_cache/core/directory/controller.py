@@ -208,8 +208,11 @@ class Directory:
             return  # The sender has restarted since it sent the request.
         if isinstance(message, GetM):
             self.applied.raise_floor(source, message.floor)
-        entry = self.entries.get(message.key)
-        if entry is None:
+        if (entry := self.entries.get(message.key)) is not None and entry.state in STABLE:
+            # Without cached copies, the record is loaded again, because an origin may change it.
+            self._remove_restarted_holders(step, entry)
+            self._discard_if_idle(entry)
+        if (entry := self.entries.get(message.key)) is None:
             entry = self.entries[message.key] = DirectoryEntry(message.key)
         copy = entry.copies.get(source)
         if copy is not None and copy.epoch == request.epoch:
