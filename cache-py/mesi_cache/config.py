@@ -145,16 +145,16 @@ class Config(settings.NodeConfig):
         default=2000,
         classroom_default=9000,
     )
-    flush_ms: int = setting(
-        positive_int,
-        "Interval between syncs of the write log. A power failure can lose this much.",
-        default=200,
-    )
     fsync: str = setting(
-        one_of("interval", "always"),
-        "When to sync the write log: `interval` (every --flush_ms) or `always` (before every "
-        "response).",
-        default="interval",
+        one_of("commit", "always", "interval"),
+        "When a write reaches this node's disk: `commit` (before the response), `always` (like "
+        "commit, and the disk also keeps a copy of each value in Redis, to write it again after a "
+        "crash, a failover or a FLUSHALL), or `interval` (within --flush_ms, so a power failure "
+        "can undo acknowledged writes).",
+        default="commit",
+    )
+    flush_ms: int = setting(
+        positive_int, "Interval between syncs of the write log with --fsync=interval.", default=200
     )
     write_policy: str = setting(
         one_of("back", "through", "back_unsafe"),
@@ -231,6 +231,16 @@ class Config(settings.NodeConfig):
     def has_origin(self) -> bool:
         """Whether the values are stored in Redis or at an HTTP origin."""
         return self.store.startswith(_ORIGIN_SCHEMES)
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the node logs its writes, so that they survive a crash of its process."""
+        return self.store != "memory" and self.write_policy != "back_unsafe"
+
+    @property
+    def syncs_writes(self) -> bool:
+        """Whether the node syncs each write before it acknowledges it."""
+        return self.is_durable and (self.fsync != "interval" or self.write_policy == "through")
 
     @property
     def url(self) -> str:

@@ -259,7 +259,7 @@ class ClientCalls:
     ) -> Response:
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.begin(key, operation, future, write_id)
-        # Without backups, a write can change a cached line in its first step. Hits bypass
+        # Without backups or syncs, a write can change a cached line in its first step. Hits bypass
         # `_arrivals`, so a later read would return the old value if that step were delayed.
         may_be_overtaken = operation is not None and key in self._cache.table
         if may_be_overtaken and not self.machine.replication.view.has_backups:

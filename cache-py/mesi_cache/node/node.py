@@ -498,8 +498,8 @@ def core_settings(
         copies=copies,
         member_lease_ms=member_lease_ms,
         isolation_ms=max(int(ISOLATION_SHARE * member_lease_ms), replacement_ms),
-        is_durable=config.store != "memory" and config.write_policy != "back_unsafe",
-        syncs_writes=config.fsync == "always" or config.write_policy == "through",
+        is_durable=config.is_durable,
+        syncs_writes=config.syncs_writes,
         last_write_us=last_write_us,
     )
     if config.classroom:

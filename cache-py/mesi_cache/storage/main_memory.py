@@ -9,7 +9,7 @@ A home rejects new writes once `MAX_UNSAVED_KEYS` keys are unsaved or pending at
 
 After a power failure with `--fsync=interval`, a cache can serve a value that its home has lost
 until the copy's lease expires. `--write_policy=back_unsafe` can lose acknowledged writes and their
-idempotency keys when a node is merely killed, so it is not the default.
+idempotency keys when a node is merely killed. Neither is the default.
 """
 
 import asyncio
@@ -38,7 +38,8 @@ from mesi_cache.storage.integrity.damage import LostFileError, describe_remedy, 
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
-from mesi_cache.storage.records.checkpoints import Checkpointer
+from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.records.checkpoints import Checkpointer, may_have_sent_log
 from mesi_cache.storage.records.loader import Loader
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.transfer import KeyTransfer
@@ -110,10 +111,12 @@ class MainMemory:
             for file in (self.epoch_file.file, stored_members, replication_file.file)
             if (report := file.repair())
         }
-        logged = contents.log.entries
         self.store = open_store(
-            config, me, self._reader, self._writer, logged, self.clock.now_ms, self._record_commit
+            config, me, self._reader, self._writer, self.clock.now_ms, self._record_commit
         )
+        logged = contents.log.entries
+        if isinstance(self.store, OriginStore):
+            logged = self.store.recover(logged, may_be_sent=may_have_sent_log(config, contents.log))
         file = self.store.file if isinstance(self.store, FileStore) else None
         self.unsaved = UnsavedWrites(logged, self.clock.now_ms)
         self.restored = self._restore_outcomes(logged)

@@ -5,7 +5,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mesi_cache.config import Config
-from mesi_cache.core.records import LogEntry
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.origin.origin_address import namespace
@@ -43,11 +42,10 @@ def open_store(
     me: str,
     reader: ThreadPoolExecutor,
     writer: ThreadPoolExecutor,
-    logged: list[LogEntry],
     cluster_ms: TimeSource,
     on_commit: Callable[[int], None],
 ) -> Store:
-    """Open the backing store of member `me`. `logged` is what the write log has recovered."""
+    """Open the backing store of member `me`."""
     path = database_path(config)
     if path is None:
         return MemoryStore(cluster_ms)
@@ -75,6 +73,5 @@ def open_store(
         reader,
         writer,
         owner=me,
-        keep_until_durable=config.fsync == "always",
-        logged=[(entry.key, entry.record) for entry in logged if entry.record is not None],
+        keeps_copies=config.fsync == "always" and isinstance(origin, RedisOrigin),
     )

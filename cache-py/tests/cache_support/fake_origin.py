@@ -27,7 +27,7 @@ class FakeOrigin:
         # The nodes that have registered. None disables registration.
         self.homes: set[str] | None = None
         self.warnings: Sequence[str] = ()
-        self.loss_window_ms = 0.0  # How long the origin may still lose an accepted write.
+        self.evicts = False  # The result of `may_evict`.
         # The last rollback-detection marker that was stored. Lower it to simulate a rollback.
         self.marker = 0
         self.keys_read: list[str] = []
@@ -46,6 +46,9 @@ class FakeOrigin:
 
     async def set_marker(self, home: str, marker: int) -> None:
         self.marker = marker
+
+    async def may_evict(self) -> bool:
+        return self.evicts
 
     def check_listable(self) -> None:
         pass

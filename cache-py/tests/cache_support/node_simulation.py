@@ -84,7 +84,7 @@ class NodeSimulation:
         self.coverage = cluster.loop.coverage
         self.seed = seed
         self.copies = 1 + seed % 2
-        self.durability = ("--fsync=always", "--fsync=interval", "--write_policy=through")[seed % 3]
+        self.durability = ("--fsync=commit", "--fsync=interval", "--write_policy=through")[seed % 3]
         self.procedures = Random(seed // 6).sample(PROCEDURES, len(PROCEDURES))[seed % 6 // 2 :: 3]
         self.may_evict = seed % 5 == 4
         self.load = Load(cluster, may_evict=self.may_evict)

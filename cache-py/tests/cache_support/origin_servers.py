@@ -68,8 +68,8 @@ needs_redis = pytest.mark.skipif(
 
 
 @asynccontextmanager
-async def redis_server(root: Path) -> AsyncIterator[int]:
-    """Run a Redis server without persistence, and yield its port."""
+async def redis_server(root: Path, *flags: str) -> AsyncIterator[int]:
+    """Run a Redis server, without persistence unless `flags` enable it, and yield its port."""
     assert REDIS is not None
     port = free_port()
     process = subprocess.Popen(  # noqa: ASYNC220 - returns immediately
@@ -85,6 +85,7 @@ async def redis_server(root: Path) -> AsyncIterator[int]:
             str(root),
             "--appendonly",
             "no",
+            *flags,
         ],
         stdout=subprocess.DEVNULL,
     )

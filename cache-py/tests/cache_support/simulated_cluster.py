@@ -580,6 +580,6 @@ class FullDiskHarness(MembersHarness):
 
 
 class DurableHarness(CacheHarness):
-    """Nodes with --fsync=always, which must survive a power failure at any time."""
+    """Nodes that sync each write, which must survive a power failure at any time."""
 
     fsync_always = True

@@ -64,6 +64,7 @@ class Servers:
         errors: The errors that the nodes have logged.
         expects_refusals: Whether a node may refuse to start.
         refusals: The messages with which nodes have refused to start.
+        cleanup: Closes the files of all nodes after the run.
     """
 
     def __init__(self, loop: WorkerLoop, root: Path, cleanup: ExitStack) -> None:
@@ -78,7 +79,7 @@ class Servers:
         self.errors: list[str] = []
         self.expects_refusals = False
         self.refusals: list[str] = []
-        self._cleanup = cleanup
+        self.cleanup = cleanup
         self._member_flags: dict[Host, str] = {}  # `--peers` or `--join`.
         self._reused_urls: dict[Host, str] = {}
         self.write_tokens({})
@@ -162,7 +163,7 @@ class Servers:
         ]
         try:
             resources = member.open_member(config.read(flags, {}))
-            self._cleanup.callback(resources.close)
+            self.cleanup.callback(resources.close)
             await asyncio.sleep(0)  # A process that has crashed during its recovery ends here.
             status = await server.serve(resources, MAX_CONNECTIONS)
         except config.ConfigError as error:

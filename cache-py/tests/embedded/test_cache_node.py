@@ -323,7 +323,8 @@ async def test_writes_resume_after_a_takeover_on_a_congested_link(
 
 
 async def test_read_on_a_busy_single_node_sees_a_write_that_started_earlier(tmp_path: Path) -> None:
-    async with nodes(1, tmp_path) as (cache,):
+    """A write that waits for a sync stays invisible until then, so this needs periodic syncs."""
+    async with nodes(1, tmp_path, fsync="interval") as (cache,):
 
         async def read_after(write: Any, read: Any) -> Any:
             other_writes = [cache.set(f"other{number}", 1) for number in range(3)]

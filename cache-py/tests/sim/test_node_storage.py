@@ -23,7 +23,7 @@ LIMIT_FLAG = f"--store_bytes={LIMIT_BYTES}"
 VALUE = "x" * 1_000
 
 
-@pytest.mark.parametrize("flag", ["--fsync=always", "--write_policy=through", "--fsync=interval"])
+@pytest.mark.parametrize("flag", ["--fsync=commit", "--write_policy=through", "--fsync=interval"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_power_failures_lose_no_promised_write(tmp_path: Path, flag: str, seed: int) -> None:
     """The test waits for the periodic sync if `--fsync=interval` promises nothing before it."""

@@ -147,21 +147,17 @@ async def test_rejected_write_is_retried(
     assert await load(store, "k") == Record(b"2", 2)
 
 
+@pytest.mark.parametrize("key", [":1:session:0123456789abcdef", "a+session+b", "session"])
 @pytest.mark.parametrize(
-    "key", [":1:session:0123456789abcdef", "a+0123456789+b+c", "0123456789" * 30]
+    ("status", "location"), [(405, ""), (308, "https://other{raw}/"), (302, "/?to={decoded}")]
 )
-@pytest.mark.parametrize(
-    ("status", "location"), [(405, ""), (308, "{raw}/"), (302, "/?to={decoded}")]
-)
-async def test_failed_write_does_not_reveal_a_long_key(
-    store, origin, caplog, key, status, location
-):
+async def test_failed_write_does_not_reveal_its_key(store, origin, caplog, key, status, location):
     caplog.set_level("WARNING")
     origin.write_status, origin.location_format = status, location
     await save(store, **{key: Record(b"1", 1)})
     for text in (caplog.text, str(store.warnings)):
         assert f"returned {status}" in text
-        assert "0123456789" not in text
+        assert "session" not in text
 
 
 async def test_any_content_loads_so_that_its_key_can_be_written(

@@ -37,11 +37,11 @@ type Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 
 
 def _open_store(
-    path: Path, url: str, threads: Threads, *, keep_until_durable: bool = False
+    path: Path, url: str, threads: Threads, *, keeps_copies: bool = False
 ) -> OriginStore:
     file = SqliteFile(path, "me", "redis")
     return OriginStore(
-        RedisOrigin(url, 1000), file, *threads, owner="me", keep_until_durable=keep_until_durable
+        RedisOrigin(url, 1000), file, *threads, owner="me", keeps_copies=keeps_copies
     )
 
 
@@ -106,15 +106,13 @@ async def test_key_of_other_type_is_not_absent_or_overwritten(
 async def test_durability_warnings_and_failure_reasons(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    store = _open_store(
-        tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, keep_until_durable=True
-    )
+    store = _open_store(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, keeps_copies=True)
     await _save(store, ("k", Record(b"1", 1)))
     assert any("appendonly no" in warning for warning in store.warnings)
     await redis_command(port, "FLUSHALL")
     assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "SET", "mesi_cache:k", "0")  # Simulate a rollback to an old snapshot.
-    # With `keep_until_durable` (--fsync=always), the local copy overrides the older value.
+    # With `keeps_copies` (--fsync=always), the local copy overrides the older value.
     assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "FLUSHALL")
     await store.stop()

@@ -97,6 +97,15 @@ async def test_read_and_write_permissions_are_enough(tmp_path: Path) -> None:
         await origin.stop()
 
 
+async def test_disabled_command_does_not_reveal_the_key(tmp_path: Path) -> None:
+    async with redis_server(tmp_path, "--rename-command", "SET", "") as port:
+        origin = RedisOrigin(f"redis://127.0.0.1:{port}", 1000)
+        (error,) = await origin.put([OriginWrite("session", b"1")])
+        await origin.stop()
+    assert "unknown command" in str(error)
+    assert "session" not in str(error)
+
+
 async def test_errors_do_not_reveal_the_key(tmp_path: Path) -> None:
     key = "session:0123456789abcdef"
     async with redis_server(tmp_path) as port:

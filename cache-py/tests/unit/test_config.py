@@ -20,7 +20,24 @@ def test_walkthrough_flags_are_sufficient() -> None:
     parsed = config.parse(WALKTHROUGH_FLAGS, {})
     assert parsed.members == tuple(f"http://127.0.0.1:{port}" for port in (8000, 8001, 8002))
     assert parsed.data_dir == Path("data/nodeA")
-    assert (parsed.capacity, parsed.lease_ms, parsed.fsync) == (10, 2000, "interval")
+    assert (parsed.capacity, parsed.lease_ms, parsed.fsync) == (10, 2000, "commit")
+
+
+@pytest.mark.parametrize(
+    ("flags", "syncs_writes"),
+    [
+        ([], True),
+        (["--fsync=always"], True),
+        (["--fsync=interval"], False),
+        (["--fsync=interval", "--write_policy=through"], True),
+        (["--write_policy=back_unsafe"], False),
+        (["--store=memory"], False),
+    ],
+)
+def test_writes_are_synced_unless_a_flag_says_otherwise(
+    flags: list[str], syncs_writes: bool
+) -> None:
+    assert config.parse([*WALKTHROUGH_FLAGS, *flags], {}).syncs_writes is syncs_writes
 
 
 def test_advertised_address_is_the_member_url() -> None:

@@ -189,14 +189,15 @@ async def test_origin_metadata_is_recovered(
     assert origin.values["stored"] == b'"in the log"'
 
 
-async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keeps_copies", [True, False])
+async def test_stored_markers_detect_origin_rollback(tmp_path: Path, keeps_copies: bool) -> None:
     shutil.unpack_archive(FIXTURES / "third_format.tar.xz", tmp_path)
     snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
     origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
-    origin.marker, origin.loss_window_ms = snapshot["mark"], float("inf")
+    origin.marker = snapshot["mark"]
     file = SqliteFile(tmp_path / "memory.db", "me", "fake")
     with ThreadPoolExecutor(1) as reader, ThreadPoolExecutor(1) as writer:
-        store = OriginStore(origin, file, reader, writer, keep_until_durable=True)
+        store = OriginStore(origin, file, reader, writer, keeps_copies=keeps_copies)
         records_by_key = await store.load(["k", "gone", "same"])
     store.close()
     assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]

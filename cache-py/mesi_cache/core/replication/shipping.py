@@ -4,12 +4,12 @@ Together, these are the key's *followers*. A write is *confirmed* once all of th
 Until then, the home holds back every message that reveals the write. To the coherence protocol,
 that is indistinguishable from a slow network.
 
-If a key has only one follower, the home sends the response along with the write, and the follower
-delivers it after logging the write. As in chain replication, that saves one message delay, or two
-if the follower is the requester.
+By default, the home sends the response itself, so that all members can sync at the same time. If
+writes do not wait for a sync and a key has only one follower, the home sends the response along
+with the write, and the follower delivers it after logging the write. As in chain replication, that
+saves one message delay, or two if the follower is the requester.
 
-With `--fsync=always`, the home sends the response itself, so that both members can sync at the same
-time. A home stops waiting for a follower only when a new view excludes that member.
+A home stops waiting for a follower only when a new view excludes that member.
 """
 
 from collections import deque

@@ -522,6 +522,20 @@ class SqliteFile:
         self.marker = marker
         self._recount()
 
+    def release_copies(self) -> None:
+        """Schedule a last check of each write that was kept as a copy, and forget the marker."""
+        with self._transaction():
+            self._writer.execute("UPDATE owed SET again_ms = 0 WHERE again_ms >= ?", (NEVER_MS,))
+            self._set_marker(0)
+        self.marker = 0
+        self._recount()
+
+    def record_marker(self, marker: int) -> None:
+        """Record a marker that was sent to the origin without a write-back."""
+        with self._transaction():
+            self._set_marker(marker)
+        self.marker = marker
+
     def _set_marker(self, marker: int) -> None:
         self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(marker),))
 

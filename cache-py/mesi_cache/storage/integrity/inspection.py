@@ -90,7 +90,7 @@ def inspect_for(config: Config) -> Contents:
     contents = inspect(
         config.data_dir,
         database,
-        syncs_writes=config.fsync == "always" or config.write_policy == "through",
+        syncs_writes=config.syncs_writes,
         has_peers=bool(config.peers or config.join),
     )
     started, membership = contents.started, contents.membership

@@ -32,16 +32,16 @@ class CommitPoint(Enum):
 
     MEMORY = auto()  # Nothing is logged: `--store=memory` or `--write_policy=back_unsafe`.
     WRITE = auto()  # The operating system has the log entry: `--fsync=interval`.
-    SYNC = auto()  # The log entry is synced: `--fsync=always`.
+    SYNC = auto()  # The log entry is synced. This is the default.
     SAVE = auto()  # The entry is synced and the store has it: `--write_policy=through`.
 
 
 def _commit_point(config: Config) -> CommitPoint:
-    if config.store == "memory" or config.write_policy == "back_unsafe":
+    if not config.is_durable:
         return CommitPoint.MEMORY
     if config.write_policy == "through":
         return CommitPoint.SAVE
-    return CommitPoint.SYNC if config.fsync == "always" else CommitPoint.WRITE
+    return CommitPoint.SYNC if config.syncs_writes else CommitPoint.WRITE
 
 
 class CommitLog:
@@ -168,6 +168,11 @@ class CommitLog:
         return self.committed + 1 if self.appended > self.committed else 0
 
     # --- Segments ---
+
+    @property
+    def has_entries(self) -> bool:
+        """Whether the current segment has entries, which the store may have too."""
+        return self._segments is not None and self._segments.size > 0
 
     @property
     def needs_checkpoint(self) -> bool:

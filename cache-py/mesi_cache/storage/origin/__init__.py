@@ -1,8 +1,8 @@
 """External backing stores: Redis and HTTP origins.
 
-Values are stored there as plain JSON, and versions are kept in `--data_dir`. The cache never undoes
-changes that other applications make in the store. cache-py/docs/reference.md has the setup of
-Redis, and the contract of an origin.
+Values are stored there as plain JSON, and versions are kept in `--data_dir`. By default, the cache
+does not undo changes that other applications make in the store. cache-py/docs/reference.md has the
+setup of Redis, and the contract of an origin.
 
 Read the modules in this order:
 

@@ -13,10 +13,14 @@ First, an earlier write of the key may have timed out or lost its connection, so
 and overwrite the newer value. The store checks the key periodically for `LATE_WRITE_WINDOW_MS`. If
 it finds one of its own earlier values, it writes the newer one again. It leaves other values alone.
 
-Second, `--fsync=always` requires a write to survive even if the origin crashes or evicts it. Old
-values that reappear after a rollback would look like another application's writes. Each write-back
-therefore ends with an increasing *marker*, and all writes after the origin's last marker are sent
-again.
+Second, with `--fsync=always` and Redis, the file keeps a *copy* of every write, because Redis can
+lose any write in a crash or a failover. Old values that reappear after such a rollback would look
+like another application's writes. Each write-back therefore ends with an increasing *marker*, and
+all writes after the origin's last marker are sent again. While the marker is current, an absent key
+has been deleted by another application, unless the origin may have evicted it.
+
+A node that starts without `--fsync=always` first sends the copies again that the origin has lost.
+It then checks each copy once more, and deletes it.
 
 A write that the origin rejects permanently, for example with HTTP 405, stays in the file, and the
 key is read from the file from then on.
@@ -29,15 +33,16 @@ with an origin therefore has no backups.
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from mesi_cache.core.records import Record
-from mesi_cache.log_labels import label_key, redact_long_key
+import msgspec
+
+from mesi_cache.core.records import LogEntry, Record
+from mesi_cache.log_labels import label_key
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.database.sqlite_store import (
     NEVER_MS,
@@ -55,7 +60,14 @@ from mesi_cache.storage.origin.origins import (
     digest,
     known_digests,
 )
-from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, SaveBatch, StoreUnavailableError
+from mesi_cache.storage.store import (
+    RESERVED_PREFIX,
+    KeySelector,
+    LastUses,
+    LoadResult,
+    SaveBatch,
+    StoreUnavailableError,
+)
 
 log = logging.getLogger(__name__)
 
@@ -81,8 +93,7 @@ class OriginStore(FileStore):
         writer: ThreadPoolExecutor,
         *,
         owner: str = "",
-        keep_until_durable: bool = False,
-        logged: Iterable[tuple[str, Record]] = (),
+        keeps_copies: bool = False,
     ) -> None:
         """Initialize the store.
 
@@ -92,40 +103,60 @@ class OriginStore(FileStore):
             reader: The executor that reads the file.
             writer: The executor that writes the file.
             owner: This member's name.
-            keep_until_durable: Keep each write locally for as long as the origin could lose it.
-            logged: Records recovered from the write log. The previous run may have sent them.
+            keeps_copies: Keep each write in the file, and send it again if the origin loses it.
         """
         self.outage_reason = ""
         super().__init__(file, reader, writer)
         self._origin = origin
         self._owner = owner
-        self._keep_until_durable = keep_until_durable
+        self._keeps_copies = keeps_copies
         self._registered = False
         self._register_lock = asyncio.Lock()
         self._fail_fast_until_s = 0.0  # See `SLOW_FAILURE_S`.
         self._has_probed = False
+        self._may_evict = False  # As of the latest read that found a pending key absent.
         self._rollback_count = 0  # How often the origin has reverted to older data.
+        # Keeps a read from seeing the lowered marker before `_rollback_count` has changed.
+        self._rollback_lock = asyncio.Lock()
         self._rejection_warning = ""
         self._last_write_error = ""
         self._recently_pending: dict[str, float] = {}  # Key -> when it became pending.
         # Writes that may have been sent but are not recorded in the file, because the previous run
         # crashed or a `save` did not complete. Key -> digest -> time until which it may arrive.
         self._maybe_sent: dict[str, dict[bytes, int]] = {}
-        for key, record in logged:
-            self._record_sent(key, record, file.cluster_ms())
+
+    def recover(self, logged: Sequence[LogEntry], *, may_be_sent: bool) -> list[LogEntry]:
+        """Return the entries of the write log, without the records that were already saved.
+
+        Sending such a record again would undo what other applications have done since then. This
+        blocks on disk I/O.
+
+        Args:
+            logged: The entries that were recovered from the log.
+            may_be_sent: Whether the previous run may have sent the other records to the origin.
+        """
+        keys = list({entry.key for entry in logged})
+        local, origin_versions = self.file.read_records(keys), self.file.origin_versions(keys)
+        entries = []
+        for entry in logged:
+            key, record = entry.key, entry.record
+            if record is not None and _is_saved(record, local.get(key), origin_versions.get(key)):
+                record = None
+            if record is not None and may_be_sent:
+                self._record_sent(key, record, self.file.cluster_ms())
+            entries.append(msgspec.structs.replace(entry, record=record))
+        return entries
 
     def _record_sent(self, key: str, record: Record, now_ms: int) -> None:
         value_digest = digest(record.value) or ABSENT_DIGEST
         self._maybe_sent.setdefault(key, {})[value_digest] = now_ms + LATE_WRITE_WINDOW_MS
 
     @property
-    def _retain_ms(self) -> float:
-        """The time for which an accepted write is still kept locally. May be 0 or infinite."""
-        return self._origin.loss_window_ms if self._keep_until_durable else 0.0
-
-    @property
     def warnings(self) -> Sequence[str]:
-        """The origin's durability warnings, and any failures of individual writes."""
+        """The origin's durability warnings, and any failures of individual writes.
+
+        They name no key, because `/readyz` needs no token.
+        """
         pending_warning = (
             f"writes are waiting for the store: {self._last_write_error}"
             if self.pending_count and self._last_write_error
@@ -219,6 +250,11 @@ class OriginStore(FileStore):
             await self._register()
             values = await self._origin.get(keys)
             await self._update_outage(values)
+            if any(
+                value is None and key in pending and pending[key].record.value is not None
+                for key, value in zip(keys, values, strict=True)
+            ):
+                self._may_evict = await self._origin.may_evict()
             if not pending.keys().isdisjoint(keys):
                 await self._detect_rollback()
         except StoreUnavailableError as e:
@@ -238,19 +274,20 @@ class OriginStore(FileStore):
 
     async def _detect_rollback(self) -> None:
         """Schedule lost writes again if the origin has reverted to older data."""
-        expected_marker = self.file.marker
-        if (
-            self._retain_ms
-            and expected_marker
-            and (marker := await self._origin.get_marker(self._owner)) < expected_marker
-        ):
-            log.warning("the store has lost its latest writes: writing them again")
-            await self._write(self.file.requeue_after, marker)
-            self._rollback_count += 1
+        async with self._rollback_lock:
+            expected_marker = self.file.marker
+            if (
+                expected_marker
+                and (marker := await self._origin.get_marker(self._owner)) < expected_marker
+            ):
+                log.warning("the store has lost its latest writes: writing them again")
+                await self._write(self.file.requeue_after, marker)
+                self._rollback_count += 1
 
     def _is_own_value(self, pending: PendingWriteBack, origin_value: OriginValue | None) -> bool:
-        """Return whether the origin has one of this node's writes, or has lost the value."""
-        if origin_value is None and pending.record.value is not None and self._keep_until_durable:
+        """Return whether the origin has one of this node's writes, or may have evicted it."""
+        is_copy = self._keeps_copies or not pending.sent  # Otherwise it awaits a late write.
+        if origin_value is None and is_copy and self._may_evict:
             return True
         own_digests = {value_digest or None for value_digest, _ in pending.sent}
         own_digests.add(digest(pending.record.value))
@@ -279,6 +316,7 @@ class OriginStore(FileStore):
             key: record for key, record in batch.records if not key.startswith(RESERVED_PREFIX)
         }
         unavailable = await self._is_unavailable()
+        rollback_count = self._rollback_count
         due, origin_versions, expired = await self._read(
             self._read_due, batch.cluster_ms, client_records
         )
@@ -300,6 +338,8 @@ class OriginStore(FileStore):
             result.pending = [(key, _with_backoff(write, now_ms)) for key, write in writes.items()]
         else:
             to_send = await self._verify_accepted(writes, result, now_ms)
+            if self._rollback_count != rollback_count:  # The check has seen outdated values.
+                to_send, result = writes, _SaveResult(reserved)
             await self._put(to_send, origin_versions, result, now_ms)
             removed = await self._delete_expired(expired, now_ms)
         local_batch = SaveBatch(
@@ -359,7 +399,7 @@ class OriginStore(FileStore):
     ) -> dict[str, PendingWriteBack]:
         """Check the accepted writes against the origin. Return the writes that must be sent."""
         to_send = {key: write for key, write in writes.items() if not write.accepted}
-        values = await self._read_origin([key for key in writes if key not in to_send], {})
+        values = await self._read_origin([key for key in writes if key not in to_send], writes)
         for key, origin_value in values.items():
             pending = writes[key]
             if isinstance(origin_value, StoreUnavailableError):
@@ -395,12 +435,14 @@ class OriginStore(FileStore):
         ]
         for key, write in writes.items():
             self._record_sent(key, write.record, now_ms)
+        previous_marker = self.file.marker
         results = await self._put_in_chunks(changes)
-        if self._retain_ms and None in results:  # At least one write succeeded.
-            result.marker = max(now_ms, self.file.marker + 1)
-            # Ignoring a failure is safe: a missing marker only causes these writes to be resent.
-            with suppress(StoreUnavailableError):
-                await self._origin.set_marker(self._owner, result.marker)
+        if self._keeps_copies and None in results:  # At least one write succeeded.
+            result.marker = max(now_ms, previous_marker + 1)
+            # A write with an unknown outcome may have met a failover, after which the new primary
+            # would get a marker for writes that only the old one has.
+            if not any(isinstance(e, StoreUnavailableError) and e.may_take_effect for e in results):
+                await self._advance_marker(previous_marker, result.marker)
         for (key, write), error in zip(writes.items(), results, strict=True):
             if isinstance(error, WriteRejectedError):
                 self._log_rejection(key, error)
@@ -414,6 +456,13 @@ class OriginStore(FileStore):
                 result.pending.append((key, _with_backoff(replace(write, sent=in_flight), now_ms)))
             else:
                 self._on_accepted(key, write, result, now_ms)
+
+    async def _advance_marker(self, previous_marker: int, marker: int) -> None:
+        """Store `marker` at the origin, unless that would hide a rollback."""
+        # Ignoring a failure is safe: a missing marker only causes writes to be sent again.
+        with suppress(StoreUnavailableError):
+            if await self._origin.get_marker(self._owner) >= previous_marker:
+                await self._origin.set_marker(self._owner, marker)
 
     async def _put_in_chunks(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Send `changes` in chunks with separate timeouts, so that a slow link makes progress."""
@@ -433,24 +482,19 @@ class OriginStore(FileStore):
         """Complete a write that the origin has accepted, or schedule a later check."""
         record = write.record
         sent = tuple(attempt for attempt in write.sent if attempt[1] > now_ms)
-        retain_ms = 0.0 if _is_expiry(record) else self._retain_ms
-        if write.accepted and retain_ms < math.inf:
-            retain_ms = 0.0  # The loss window has passed, and the origin still has the value.
-        if not sent and not retain_ms:
+        if not sent and (_is_expiry(record) or not self._keeps_copies):
             value_digest = digest(record.value)
             origin_version = OriginVersion(
                 record.version, value_digest, record.expires_ms if value_digest else 0
             )
             result.origin_versions.append((key, origin_version))
             return
-        # Keep the write. Check it with backoff while earlier writes may still arrive, and not
-        # before a finite loss window has passed. Otherwise, store its marker instead of a time.
+        # Keep the write. Check it with backoff while earlier writes may still arrive.
+        # Otherwise it is a copy, so store its marker instead of a time.
         attempts = write.attempts + 1 if write.accepted else 0
         retry_at_ms = (
             now_ms + _backoff_ms(attempts) if sent else NEVER_MS + (result.marker or now_ms)
         )
-        if retain_ms < math.inf:
-            retry_at_ms = max(retry_at_ms if sent else 0, now_ms + int(retain_ms))
         result.pending.append((key, PendingWriteBack(record, True, attempts, retry_at_ms, sent)))
 
     def _to_origin_write(
@@ -500,6 +544,22 @@ class OriginStore(FileStore):
         }
         self._recently_pending |= dict.fromkeys(unaccepted.intersection(keys), now_s)
 
+    # --- Membership changes ---
+
+    async def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
+        """Export a page of rows, in which the copies that the origin has lost are pending again."""
+        await self._detect_rollback()
+        return await super().export_page(after, select)
+
+    async def import_page(self, rows: bytes, last_uses: LastUses) -> None:
+        """Import a page of rows, after storing a marker that is newer than those of its copies."""
+        if self._keeps_copies:
+            await self._register()
+            marker = max(self.file.cluster_ms(), self.file.marker + 1)
+            await self._advance_marker(self.file.marker, marker)
+            await self._write(self.file.record_marker, marker)
+        await super().import_page(rows, last_uses)
+
     # --- Registration and error reporting ---
 
     async def _register(self) -> None:
@@ -518,6 +578,10 @@ class OriginStore(FileStore):
                     )
                 versions_from = int(time.time() * 1000) if was_registered else 0
                 await self._write(self.file.mark_registered, versions_from)
+            if self.file.marker and not self._keeps_copies:
+                await self._detect_rollback()
+                log.info("without --fsync=always, the local copies of stored values are deleted")
+                await self._write(self.file.release_copies)
             self._registered = True
 
     async def _update_outage(self, results: Sequence[object]) -> None:
@@ -535,10 +599,9 @@ class OriginStore(FileStore):
     def _log_rejection(self, key: str, error: WriteRejectedError) -> None:
         if not self._rejection_warning:
             self._rejection_warning = (
-                f"the store rejected {redact_long_key(key)} ({error}): "
-                "keeping it in the data directory"
+                f"the store rejected a write ({error}): keeping it in the data directory"
             )
-            log.warning("%s", self._rejection_warning)
+            log.warning("%s: %s", label_key(key), self._rejection_warning)
 
     def _log_failure(self, key: str, error: StoreUnavailableError) -> None:
         if str(error) != self._last_write_error:  # Log each reason only once in a row.
@@ -580,6 +643,15 @@ def _reconcile(
         else OriginVersion(previous.version + 1, digest(origin_value.value), expires_ms)
     )
     return Record(origin_value.value, (new_version or previous).version, expires_ms), new_version
+
+
+def _is_saved(record: Record, local: Record | None, origin_version: OriginVersion | None) -> bool:
+    """Return whether the file has `record` or a later one, locally or as the origin's version."""
+    if local is not None or origin_version is None:
+        return local is not None and local.version >= record.version
+    if origin_version.version == record.version:  # Another application's write can get it too.
+        return origin_version.digest in known_digests(record.value)
+    return origin_version.version > record.version
 
 
 def _split_into_chunks(changes: Sequence[OriginWrite]) -> Iterator[list[OriginWrite]]:

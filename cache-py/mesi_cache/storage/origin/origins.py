@@ -11,6 +11,7 @@ a home stores after its writes, so that it can detect when the origin has lost t
 
 import asyncio
 import math
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,14 +26,12 @@ from yarl import URL
 from mesi_cache.core.records import compact
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, wrap_bytes
 from mesi_cache.errors import ListingUnsupportedError
-from mesi_cache.log_labels import redact_key_in_text
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.vendor.nodekit.peers.resolver import LazySession
 
 TIMEOUT_S = 2.0
 MIN_BYTES_PER_S = 1 << 20  # The timeout of a write grows with its size at this rate.
 MAX_CONCURRENT_REQUESTS = 64
-MAX_REASON_LENGTH = 400  # An error message can quote a long header of the origin.
 PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
 # Servers treat these as relative path segments even when they are percent-encoded, so a request for
@@ -78,10 +77,12 @@ type PutResult = WriteRejectedError | StoreUnavailableError | None  # None means
 
 
 class Origin(Protocol):
-    """An external key-value store. Batch methods return one result per key, in order."""
+    """An external key-value store. Batch methods return one result per key, in order.
+
+    No error may name a key, because `/readyz` reports errors to callers without a token.
+    """
 
     warnings: Sequence[str]  # Durability warnings, available after `register`.
-    loss_window_ms: float  # How long an accepted write can still be lost. May be infinite.
 
     async def register(self, home: str) -> bool:
         """Register `home` with the origin. This is called once, before any other method.
@@ -98,6 +99,9 @@ class Origin(Protocol):
 
     async def set_marker(self, home: str, marker: int) -> None:
         """Store a marker. As long as the origin has it, no earlier write has been lost."""
+
+    async def may_evict(self) -> bool:
+        """Return whether the origin may remove a value by itself, and still keep the marker."""
 
     async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Return the values of `keys` as JSON text, with None for absent keys."""
@@ -131,7 +135,6 @@ class HttpOrigin:
     """
 
     warnings: Sequence[str] = ()
-    loss_window_ms = 0.0
 
     def __init__(self, url: str, max_bytes: int) -> None:
         self._url = url.rstrip("/")
@@ -142,18 +145,13 @@ class HttpOrigin:
 
     async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Fetch `keys` concurrently."""
-        return await asyncio.gather(
-            *(self._call_with_timeout(self._get, key, key=key) for key in keys)
-        )
+        return await asyncio.gather(*(self._call_with_timeout(self._get, key) for key in keys))
 
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes` concurrently."""
         timeout_s = write_timeout_s(changes)  # The requests share the link's bandwidth.
         return await asyncio.gather(
-            *(
-                self._call_with_timeout(self._put, change, key=change.key, timeout_s=timeout_s)
-                for change in changes
-            )
+            *(self._call_with_timeout(self._put, change, timeout_s=timeout_s) for change in changes)
         )
 
     def check_listable(self) -> None:
@@ -175,6 +173,10 @@ class HttpOrigin:
     async def set_marker(self, home: str, marker: int) -> None:
         """Do nothing, because an HTTP origin does not store markers."""
 
+    async def may_evict(self) -> bool:
+        """Return False, because an HTTP origin must keep the values that it has accepted."""
+        return False
+
     async def check(self) -> None:
         """Raise `StoreUnavailableError` if a probe request fails."""
         error = await self._call_with_timeout(self._probe)
@@ -189,7 +191,6 @@ class HttpOrigin:
         self,
         function: Callable[..., Awaitable[T]],
         *args: object,
-        key: str = "",
         timeout_s: float | None = None,
     ) -> T | StoreUnavailableError:
         timeout_s = timeout_s or TIMEOUT_S
@@ -200,10 +201,11 @@ class HttpOrigin:
             return StoreUnavailableError(f"{self._url}: {e}", may_take_effect=False)
         except TimeoutError:
             return StoreUnavailableError(f"{self._url}: no response within {timeout_s:.2g} s")
-        except (aiohttp.ClientError, OSError, StoreUnavailableError) as e:
-            # Redirects and some of aiohttp's errors contain the URL, which ends with the key.
-            reason = redact_key_in_text(str(e) or type(e).__name__, key)
-            return StoreUnavailableError(f"{self._url}: {reason[:MAX_REASON_LENGTH]}")
+        except StoreUnavailableError as e:
+            return StoreUnavailableError(f"{self._url}: {e}")
+        except (aiohttp.ClientError, OSError) as e:
+            # aiohttp's messages can quote the URL, which ends with the key.
+            return StoreUnavailableError(f"{self._url}: the request failed ({type(e).__name__})")
 
     async def _probe(self) -> None:
         if not self._probed:  # Try HEAD first, so that a startup costs a healthy origin no GET.
@@ -293,10 +295,12 @@ class HttpOrigin:
 
 def _check_redirect(method: str, response: aiohttp.ClientResponse) -> None:
     if 300 <= response.status < 400:
-        location = response.headers.get("Location", "")
+        # The path and the query of the target may contain the key.
+        server = re.match(r"https?://[\w.:\[\]-]{1,255}", response.headers.get("Location", ""))
+        target = f" to {server[0]}" if server else ""
         raise StoreUnavailableError(
-            f"{method} returned {response.status}, a redirect{location and f' to {location}'}: set "
-            "--store to the final URL",
+            f"{method} returned {response.status}, a redirect{target}: "
+            "set --store to the final URL",
             may_take_effect=False,
         )
 

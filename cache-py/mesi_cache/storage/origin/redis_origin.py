@@ -2,14 +2,14 @@
 
 The durability of Redis depends on its configuration. By default it loses recent writes when it is
 killed, and with `maxmemory` it may evict any key at any time. This module reads the server's
-settings and reports their consequences in `warnings` and `loss_window_ms`.
+settings and reports their consequences in `warnings`. No setting makes a write survive a failover,
+because Redis replicates asynchronously.
 
 A *home* is a cache node that writes its keys to Redis. A *marker* is an increasing number that a
 home stores after its writes, so that it can detect when Redis has lost them.
 """
 
 import asyncio
-import math
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -37,7 +37,6 @@ from mesi_cache.storage.store import RESERVED_PREFIX, StoreUnavailableError
 STARTUP_TIMEOUT_S = 0.5  # For the check at startup. An unreachable server is checked later.
 SCAN_COUNT = 1_000
 HOMES_KEY = RESERVED_PREFIX + "homes"  # A hash that maps each registered home to its marker.
-EVERYSEC_SYNC_MS = 5_000.0  # With `appendfsync everysec`, older writes are on disk.
 _SETTINGS = ("appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy")
 
 
@@ -57,7 +56,6 @@ class RedisOrigin:
         except ImportError:
             raise ConfigError("--store: Redis requires redis-py: pip install redis") from None
         self.warnings: Sequence[str] = ()
-        self.loss_window_ms = math.inf
         self._max_bytes = readable_bytes(max_bytes)
         self._failure_types = (self._errors.RedisError, OSError, TimeoutError)
         parts = urlsplit(url)
@@ -238,9 +236,7 @@ class RedisOrigin:
         """Read the server's settings, register `home`, and return whether it was known."""
         await self.check()
         async with self._operation():
-            self.warnings, self.loss_window_ms = _assess_durability(
-                self._description, await self._read_settings()
-            )
+            self.warnings = _describe_risks(self._description, await self._read_settings())
             try:
                 return not await self._client.hsetnx(self._prefix + HOMES_KEY, home, 1)
             except self._errors.ResponseError:  # The Redis user is read-only.
@@ -255,6 +251,12 @@ class RedisOrigin:
         """Store the marker of `home`."""
         async with self._operation():
             await self._client.hset(self._prefix + HOMES_KEY, home, marker)
+
+    async def may_evict(self) -> bool:
+        """Return whether Redis is configured to evict keys, or does not reveal its settings."""
+        async with self._operation():
+            settings = await self._read_settings()
+        return not settings or _evicts(settings)
 
     async def _read_settings(self) -> Mapping[str, str]:
         """Return the durability settings, or {} if CONFIG is forbidden, as is common in clouds."""
@@ -303,35 +305,33 @@ class RedisOrigin:
             error, self._errors.ResponseError | self._errors.AuthenticationError
         )
         reason = self._unsupported_server_reason(error)
-        # redis-py quotes the failed command of a pipeline, whose key may be a session ID.
+        # redis-py quotes the failed command of a pipeline, and Redis an unknown one, with its key.
         message = str(error).rpartition(" of pipeline caused error: ")[2]
+        message = message.partition(", with args beginning with")[0]
         return StoreUnavailableError(
             reason or f"{self._description}: {message or type(error).__name__}",
             may_take_effect=may_take_effect,
         )
 
 
-def _assess_durability(description: str, settings: Mapping[str, str]) -> tuple[list[str], float]:
-    """Return warnings about `settings`, and how long an accepted write can still be lost."""
+def _evicts(settings: Mapping[str, str]) -> bool:
+    has_limit = settings.get("maxmemory", "0") != "0"
+    return has_limit and settings.get("maxmemory-policy", "noeviction") != "noeviction"
+
+
+def _describe_risks(description: str, settings: Mapping[str, str]) -> list[str]:
+    """Return a warning for each of the `settings` with which Redis can lose accepted writes."""
     if not settings:
-        warning = f"{description} does not reveal its settings, so its durability is unknown"
-        return [warning], math.inf
-    warnings, loss_window_ms = [], 0.0
-    policy = settings.get("maxmemory-policy", "noeviction")
-    if settings.get("maxmemory", "0") != "0" and policy != "noeviction":
+        return [f"{description} does not reveal its settings, so its durability is unknown"]
+    warnings = []
+    if _evicts(settings):
+        policy = settings["maxmemory-policy"]
         warnings.append(
             f"{description} evicts acknowledged values when it is full (maxmemory-policy {policy})"
         )
-        loss_window_ms = math.inf
     if settings.get("appendonly") != "yes":
         scope = "writes since its last snapshot" if settings.get("save") else "all writes"
         warnings.append(f"{description} loses {scope} when it stops (appendonly no)")
-        loss_window_ms = math.inf
-    elif settings.get("appendfsync") != "always":
-        loss_window_ms = max(
-            loss_window_ms,
-            EVERYSEC_SYNC_MS if settings.get("appendfsync") == "everysec" else math.inf,
-        )
-        if settings.get("appendfsync") == "no":
-            warnings.append(f"{description} does not sync its append-only file (appendfsync no)")
-    return warnings, loss_window_ms
+    elif settings.get("appendfsync") == "no":
+        warnings.append(f"{description} does not sync its append-only file (appendfsync no)")
+    return warnings

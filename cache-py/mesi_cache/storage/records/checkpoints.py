@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from mesi_cache.config import Config
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.log.commit_log import CommitLog, wait_and_clear
+from mesi_cache.storage.log.log_reader import LogContents
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.unsaved import UnsavedWrites
 from mesi_cache.storage.store import (
@@ -28,6 +29,15 @@ log = logging.getLogger(__name__)
 CHECKPOINT_INTERVAL_S = 1.0
 SWEEP_INTERVAL_S = 0.01  # Between saves that work off a backlog of expired values.
 STORE_RETRY_S = 0.2
+
+
+def may_have_sent_log(config: Config, recovered: LogContents) -> bool:
+    """Return whether the previous run may have ended while it sent logged writes to an origin.
+
+    Except with `--write_policy=through`, only a checkpoint sends writes. It starts a second segment
+    before that, and deletes the first one afterward.
+    """
+    return config.write_policy == "through" or len(recovered.segments) > 1
 
 
 class Checkpointer:
@@ -73,7 +83,7 @@ class Checkpointer:
                 interval_s = SWEEP_INTERVAL_S
             elif loop.time() >= checkpoint_at:
                 await self._log.retry_deletions()
-                has_work = self._unsaved.count or self._log.needs_checkpoint
+                has_work = self._unsaved.count or self._log.has_entries
                 if has_work or self._store.needs_save or self._needs_sweep:
                     await self.checkpoint()
                 self.has_probed_store = True
@@ -160,12 +170,14 @@ class Checkpointer:
 
     async def save_all(self) -> None:
         """Repeat a save until the store has every write that was logged before the call."""
-        while self._unsaved.count and not await self.save():  # noqa: ASYNC110 - a retry
+        save = self.checkpoint if self._has_origin else self.save  # See `may_have_sent_log`.
+        while self._unsaved.count and not await save():  # noqa: ASYNC110 - a retry
             await asyncio.sleep(STORE_RETRY_S)
 
     async def finish(self) -> None:
         """Make one attempt to save everything, at shutdown."""
-        if (self._unsaved.count or self._unsaved.last_uses) and self._listener().may_save():
+        has_work = self._unsaved.count or self._unsaved.last_uses or self._log.has_entries
+        if has_work and self._listener().may_save():
             await self.checkpoint()
 
     @asynccontextmanager

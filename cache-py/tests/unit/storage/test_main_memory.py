@@ -16,10 +16,12 @@ from unittest import mock
 import msgspec
 import pytest
 
+from cache_support.fake_origin import FakeOrigin
 from cache_support.processes import until
 from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
+from mesi_cache.storage import store_factory
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.integrity.examination import examine
 from mesi_cache.storage.log.log_reader import read_log
@@ -98,6 +100,26 @@ class RunningMemory:
         self.memory.close()
 
 
+@pytest.mark.parametrize("crashes_in_write_back", [False, True])
+async def test_logged_delete_is_expected_late_only_if_it_may_have_been_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crashes_in_write_back: bool
+) -> None:
+    origin = FakeOrigin()
+    monkeypatch.setattr(store_factory, "HttpOrigin", lambda *_: origin)
+    settings = _config(tmp_path, "--store=http://127.0.0.1:1")
+    with closing(MainMemory.open(settings)) as memory:
+        memory.append([LogEntry("k", Record(None, 1))])
+        if crashes_in_write_back:
+            await memory.log.rotate()  # The first step of a checkpoint.
+        memory.append([_entry(2)])
+    with closing(MainMemory.open(settings)) as memory:
+        assert await memory.checkpoints.checkpoint()
+        assert bool(memory.store.file.read_records(["k"])) == crashes_in_write_back
+        del origin.values["k"]
+        expected = Record(b"2", 2) if crashes_in_write_back else Record(None, 3)
+        assert await memory.loader.peek("k") == expected
+
+
 def test_log_recovers_entries_in_order(tmp_path: Path) -> None:
     log, entries = _recover(tmp_path)
     assert entries == []
@@ -127,7 +149,7 @@ def test_torn_tail_is_discarded_at_every_offset(tmp_path: Path) -> None:
 
 
 async def test_unsynced_entries_survive_process_crash(tmp_path: Path) -> None:
-    settings = _config(tmp_path, "--flush_ms=60000")
+    settings = _config(tmp_path, "--fsync=interval", "--flush_ms=60000")
     first = RunningMemory(settings)
     assert first.memory.append([_entry(1), _entry(2)]) <= first.memory.log.committed
     await first.crash()

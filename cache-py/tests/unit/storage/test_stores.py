@@ -11,8 +11,9 @@ store's *version floor*. Saving no records only runs the store's periodic work a
 import asyncio
 import sqlite3
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -20,12 +21,13 @@ import pytest
 
 from cache_support.fake_origin import FakeOrigin
 from mesi_cache.config import ConfigError
-from mesi_cache.core.records import Outcome, Record
+from mesi_cache.core.records import LogEntry, Outcome, Record
 from mesi_cache.storage import store
 from mesi_cache.storage.database import sqlite_store
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.origin.origins import OriginWrite, PutResult
 from mesi_cache.storage.store import (
     EXPIRY_GRACE_MS,
     LoadResult,
@@ -326,7 +328,8 @@ async def test_late_write_from_before_crash_is_repaired(
 ) -> None:
     origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
     log = [("k", Record(b"1", 1)), ("k", Record(b"2", 2))]
-    backend = OriginStore(origin, file, *threads, logged=log)
+    backend = OriginStore(origin, file, *threads)
+    backend.recover([LogEntry(*entry) for entry in log], may_be_sent=True)
     await save(backend, log[-1])
     origin.values["k"] = b"1"
     assert await load_one(backend, "k") == Record(b"2", 2)
@@ -436,35 +439,62 @@ async def test_versions_start_higher_after_disk_loss(
         backend.close()
 
 
-async def test_writes_are_kept_while_origin_may_lose_them(
-    tmp_path: Path, threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor]
+async def test_recovery_skips_only_saved_records(
+    origin_store: tuple[OriginStore, FakeOrigin],
 ) -> None:
-    origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
-    backend = OriginStore(origin, file, *threads, keep_until_durable=True)
-    for loss_window_ms in (5_000.0, float("inf")):
-        origin.loss_window_ms = loss_window_ms
-        await save(backend, ("k", Record(b"1", 1)), ("other", Record(b"1", 1)))
-        origin.values.clear()  # Simulate a crash or an eviction at the origin.
-        origin.values["other"] = b'"theirs"'
-        assert await load_one(backend, "k") == Record(b"1", 1)
-        await save(backend, cluster_ms=NOW_MS + 5_001)
-        if loss_window_ms < 10_000:
-            assert origin.values == {"k": b"1", "other": b'"theirs"'}
-        assert await load_one(backend, "other") == Record(b'"theirs"', 2)
-    backend.close()
+    backend, origin = origin_store
+    origin.failing_keys = {"pending"}
+    await save(backend, *((key, Record(b"1", 1)) for key in ("saved", "pending", "tied")))
+    origin.values["tied"] = b'"theirs"'
+    assert await load_one(backend, "tied") == Record(b'"theirs"', 2)
+    saved = [LogEntry(key, Record(b"1", 1)) for key in ("saved", "pending", "tied")]
+    unsaved = [LogEntry(key, Record(b"2", 2)) for key in ("saved", "pending", "tied", "new")]
+    recovered = backend.recover([*saved, *unsaved], may_be_sent=False)
+    assert [entry for entry in recovered if entry.record] == unsaved
 
 
-@pytest.mark.parametrize("loss_window_ms", [5_000.0, float("inf")])
+# --- Local copies (--fsync=always) ---
+
+type OpenStore = Callable[..., OriginStore]
+
+
+@pytest.fixture
+def open_store(
+    tmp_path: Path, threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor]
+) -> Iterator[OpenStore]:
+    """Yield a function that opens a store, by default on the same file each time."""
+    with ExitStack() as stack:
+
+        def open_store(
+            origin: FakeOrigin, name: str = "m.db", *, keeps_copies: bool = True
+        ) -> OriginStore:
+            file = stack.enter_context(closing(SqliteFile(tmp_path / name, "me", "fake")))
+            return OriginStore(origin, file, *threads, keeps_copies=keeps_copies)
+
+        yield open_store
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+async def test_absent_key_is_deleted_unless_the_origin_evicts(
+    open_store: OpenStore, evicts: bool
+) -> None:
+    origin = FakeOrigin()
+    backend = open_store(origin)
+    await save(backend, ("k", Record(b"1", 1)), ("other", Record(b"1", 1)))
+    origin.values, origin.evicts = {"other": b'"theirs"'}, evicts
+    assert await backend.load(["k", "other"]) == [
+        Record(b"1", 1) if evicts else Record(None, 2),
+        Record(b'"theirs"', 2),
+    ]
+
+
+@pytest.mark.parametrize("keeps_copies", [True, False])
 @pytest.mark.parametrize("first_access", ["read", "write"])
 async def test_origin_rollback_is_repaired(
-    loss_window_ms: float,
-    first_access: str,
-    tmp_path: Path,
-    threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
+    open_store: OpenStore, first_access: str, keeps_copies: bool
 ) -> None:
-    origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
-    origin.loss_window_ms = loss_window_ms
-    backend = OriginStore(origin, file, *threads, keep_until_durable=True)
+    origin = FakeOrigin()
+    backend = open_store(origin)
     await save(backend, *((key, Record(b"1", 1)) for key in ("k", "gone", "shared")))
     origin.values["shared"] = b'"theirs"'
     snapshot = dict(origin.values), origin.marker
@@ -473,14 +503,67 @@ async def test_origin_rollback_is_repaired(
     )
     backend.close()
     origin.values, origin.marker = snapshot
-    backend = OriginStore(
-        origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads, keep_until_durable=True
-    )
+    backend = open_store(origin, keeps_copies=keeps_copies)
     if first_access == "read":
         assert await backend.load(["k", "gone"]) == [Record(b"2", 2), Record(None, 2)]
     await save(backend, ("new", Record(b"1", 1)), cluster_ms=NOW_MS + 7_000)
     assert origin.values == {"k": b"2", "shared": b'"theirs"', "new": b"1"}
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+async def test_copies_are_deleted_once_the_origin_has_them(
+    open_store: OpenStore, evicts: bool
+) -> None:
+    origin, keys = FakeOrigin(), ["absent", "present"]
+    backend = open_store(origin)
+    await save(backend, *((key, Record(b"1", 1)) for key in keys))
     backend.close()
+    origin.values, origin.evicts = {"present": b"1"}, evicts
+    backend = open_store(origin, keeps_copies=False)
+    await save(backend)
+    assert sorted(origin.values) == (keys if evicts else ["present"])
+    assert backend.file.read_records(keys) == {}
+    origin.values, origin.marker = {}, 0
+    await save(backend)
+    assert await load_one(backend, "present") == Record(None, 2)
+
+
+@pytest.mark.parametrize("moment", ["before the writes", "between the writes"])
+async def test_failover_during_a_save_is_not_hidden_by_its_marker(
+    open_store: OpenStore, moment: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    origin = FakeOrigin()
+    backend, put = open_store(origin), origin.put
+    await save(backend, ("old", Record(b"1", 1)))
+
+    async def put_and_fail_over(changes: Sequence[OriginWrite]) -> list[PutResult]:
+        if moment == "between the writes":  # Only the former primary has received the first one.
+            return [None, StoreUnavailableError("connection reset")]
+        origin.values, origin.marker = {}, 0
+        return await put(changes)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(origin, "put", put_and_fail_over)
+        await save(backend, ("a", Record(b"1", 1)), ("b", Record(b"1", 1)))
+    await save(backend, cluster_ms=NOW_MS + 5_000)
+    assert sorted(origin.values) == ["a", "b", "old"]
+
+
+@pytest.mark.parametrize("loss", ["before the handover", "after the handover"])
+async def test_copies_protect_keys_that_have_moved(open_store: OpenStore, loss: str) -> None:
+    origin, new_origin = FakeOrigin(), FakeOrigin()  # Each home has its own marker.
+    old_home, new_home = open_store(origin), open_store(new_origin, "new.db")
+    await save(old_home, ("k", Record(b"1", 1)))
+    if loss == "before the handover":
+        origin.values, origin.marker = {}, 0
+    new_origin.values = origin.values
+    cursor: str | None = ""
+    while cursor is not None:
+        rows, cursor = await old_home.export_page(cursor, list)
+        await new_home.import_page(rows, {})
+    if loss == "after the handover":
+        new_origin.values, new_origin.marker = {}, 0
+    assert await load_one(new_home, "k") == Record(b"1", 1)
 
 
 async def test_locally_kept_tombstones_and_expired_values_are_collected(
@@ -490,8 +573,7 @@ async def test_locally_kept_tombstones_and_expired_values_are_collected(
 ) -> None:
     monkeypatch.setattr(sqlite_store, "MAX_TOMBSTONES", 0)
     origin, file = FakeOrigin({"gone": b"1"}), SqliteFile(tmp_path / "m.db", "me", "fake")
-    origin.loss_window_ms = float("inf")
-    backend = OriginStore(origin, file, *threads, keep_until_durable=True)
+    backend = OriginStore(origin, file, *threads, keeps_copies=True)
     assert await load_one(backend, "gone") == Record(b"1", 1)
     await save(backend, ("gone", Record(None, 5)), ("short", Record(b"1", 1, 1)))
     assert not await backend.has("gone")
