@@ -138,7 +138,7 @@ bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
 	.venv/bin/python -m testkit.bench $(subst secure,store,$(SERVICE)) $(ARGS)
 
 # A slow disk does not affect reads, so its table has only workloads that write.
-SLOW_DISK_WORKLOADS := lock-1 lock-32 queue-cycle-1q store-set-1 store-set-32
+SLOW_DISK_WORKLOADS := lock-1 lock-32 queue-cycle-1q cache-syncs store-set-1 store-set-32
 BENCH_PYTHON ?= .run/bench/bin/python
 UPDATE_FIGURES = $(BENCH_PYTHON) -m testkit.bench --update docs/speed.md
 

@@ -21,7 +21,8 @@ HEADLINES: Final = (
     ("local disk", "", "queue-produce-1q queue-cycle-16q"),
     ("one worker, local disk", "", "worker-asyncio"),
     ("one worker, 2 ms per sync", ", slow disk", "worker-asyncio"),
-    ("local disk", "", "cache-get cache-set-32 cache-replica store-set store-vault-set-8"),
+    ("local disk", "", "cache-get cache-set-32 cache-interval-32 cache-replica"),
+    ("local disk", "", "store-set store-vault-set-8"),
 )
 TITLE: Final = "Our rate divided by the other system's: median and range, on a logarithmic scale"
 TICKS: Final = (0.125, 0.25, 0.5, 1, 2, 4, 8, 16)

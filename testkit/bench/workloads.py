@@ -150,11 +150,13 @@ def _define_worker_workloads() -> Iterator[Workload]:
 
 def _define_cache_workloads() -> Iterator[Workload]:
     yield from _define("cache-set", "Cache `set`", cache.set_key, redis.set_key, REDIS)
-    yield from _define(
-        "cache-replica", "Cache `set`", cache.set_key, redis.set_key_and_wait, REPLICATED_REDIS
-    )
-    one_copy = partial(cache.set_key, flags=["--copies=1"])
-    yield from _define("cache-backups", "Cache `set`", cache.set_key, one_copy, "Our 1 copy")
+    unsynced = partial(cache.set_key, flags=["--fsync=interval"])
+    yield from _define("cache-syncs", "Cache `set`", cache.set_key, unsynced, "Our `interval`")
+    title = "Cache `set`, `interval`"
+    yield from _define("cache-interval", title, unsynced, redis.set_key, REDIS)
+    yield from _define("cache-replica", title, unsynced, redis.set_key_and_wait, REPLICATED_REDIS)
+    one_copy = partial(cache.set_key, flags=["--fsync=interval", "--copies=1"])
+    yield from _define("cache-backups", title, unsynced, one_copy, "Our 1 copy")
     yield from _define("cache-get", "Cache `get`", cache.get_key, redis.get_key, REDIS)
     for operation in ("set", "get"):
         baseline = partial(django.redis_cache, operation=operation)

@@ -10,7 +10,7 @@ LINK_FRAMES = 10
 
 @pytest.mark.parametrize("size", [3, pytest.param(7, marks=pytest.mark.full)])
 @pytest.mark.parametrize(
-    ("service", "copies", "syncs", "heartbeats"), [("queue", 3, 3, 5), ("cache", 2, 0, 4)]
+    ("service", "copies", "syncs", "heartbeats"), [("queue", 3, 3, 5), ("cache", 2, 2, 4)]
 )
 def test_cost_per_write_and_per_peer_is_constant(
     monkeypatch, service, copies, syncs, heartbeats, size
