@@ -19,7 +19,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
-from secure_store import __version__
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.app import SecureApi
 from secure_store.api.reference.openapi import define_route
@@ -35,7 +34,7 @@ from secure_store.node.audit_checkpoints import derive_log_id
 from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.lifecycle import lost_files
 from secure_store.node.lifecycle.directory import Directory
-from secure_store.node.lifecycle.startup import Startup, check_files
+from secure_store.node.lifecycle.startup import Startup, check_files, log_listening
 from secure_store.node.node import SECURED_PEER, RestoredState, StoreNode
 from secure_store.node.outcome import Outcome
 from secure_store.node.signals import install_sighup_handler
@@ -338,15 +337,9 @@ async def listen(node: StoreNode, listening_socket: socket.socket) -> tuple[Http
         links.on_handshake_failed,
         min(MAX_PENDING_HANDSHAKES, max_descriptors // HANDSHAKE_DESCRIPTORS_DIVISOR),
     )
-    config.access.log_mode()
     await http_server.listen(listening_socket, None, listener.accept)
     process.tune_garbage_collector()
-    log.info(
-        "secure-store %s listening on https://%s",
-        __version__,
-        config.addr,
-        extra={"event": "listening"},
-    )
+    log_listening(config)
     return http_server, listener
 
 

@@ -229,7 +229,7 @@ async def data_dir_is_private(service: Service, root: Path) -> None:
         for _ in ("new", "existing"):
             await cluster.start_all()
             assert sys.platform == "win32" or directory.stat().st_mode & 0o777 == 0o700
-            await cluster.terminate_all()
+            cluster.power_cut()
             directory.chmod(0o755)
     finally:
         cluster.close()

@@ -1,12 +1,14 @@
 """The part of a start that precedes opening the database: inspection, inquiries and repair."""
 
 import asyncio
+import logging
 import socket
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from msgspec.structs import replace
 
+from secure_store import __version__
 from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.config import Config, ConfigError
 from secure_store.core.replication.messages import Role
@@ -35,6 +37,8 @@ from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.lifecycle.record import read_record
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError
+
+log = logging.getLogger(__name__)
 
 SURVEY_S = 0.25  # How long a start waits for the first response of the peer, and of the witness.
 DRAIN_TIMEOUT_S = 0.2
@@ -66,6 +70,13 @@ def check_files(config: Config) -> None:
         )
     if not keyring_path.exists():
         Directory(config).lifecycle.load(Inspection(Condition.EMPTY))
+
+
+def log_listening(config: Config) -> None:
+    """Log the node's mode and address, whether it is serving or still waiting at the gate."""
+    config.access.log_mode()
+    extra = {"event": "listening"}
+    log.info("secure-store %s listening on https://%s", __version__, config.addr, extra=extra)
 
 
 class Startup:
@@ -160,7 +171,6 @@ class Startup:
         def readyz(_: Request) -> None:
             raise waiting_error(self._lifecycle)
 
-        self._config.access.log_mode()
         origins = Origins("https", self._config.access)
         server = HttpServer(PEER_SERVICE, process.raise_descriptor_limit() // 4, origins)
         await serve_links_only(
@@ -173,6 +183,7 @@ class Startup:
             fallback_error=self._build_error,
         )
         stack.push_async_callback(server.stop, DRAIN_TIMEOUT_S)
+        log_listening(self._config)
 
     def _build_error(self) -> ApiError:
         """Return the response to any request for data, which certainly has had no effect."""
