@@ -34,10 +34,16 @@ MAX_LOGINS_PER_CALL = 10  # A call that is queued in a long burst can outlast se
 MAX_REMEMBERED_KEYS = 10_000
 # Waiting calls poll, because they may run in different threads, greenlets or event loops.
 POLL_RANGE_S = (0.005, 0.2)
+_LOGIN_FAILED = "cannot log in again"
 _INVALID_TOKEN = "Authorization token required or invalid"  # noqa: S105 - a message
 
 # The token for all attempts of the current request, and the object that has selected it.
 _pinned_token: ContextVar[tuple[ClientToken, str] | None] = ContextVar("token", default=None)
+
+
+def is_failed_login(error: Unavailable) -> bool:
+    """Return whether a node has rejected the token, and no node has completed a new login."""
+    return str(error).startswith(_LOGIN_FAILED)
 
 
 class _Attempt(NamedTuple):
@@ -119,7 +125,7 @@ class FileLogin:
                 if self._runners.setdefault(generation, call) is call:
                     continue  # Another thread may have finished a login since the check above.
                 if remaining_s <= 0:
-                    raise Unavailable("cannot log in again: timed out", definite=True)
+                    raise Unavailable(f"{_LOGIN_FAILED}: timed out", definite=True)
                 await self._sleep(pause_s)
                 remaining_s -= pause_s  # Time during which this process was blocked does not count.
                 pause_s = min(2 * pause_s, longest_pause_s)
@@ -128,8 +134,8 @@ class FileLogin:
                 del self._runners[generation]
         if self.token == token and (error := self._latest.error) is not None:
             if isinstance(error, Unavailable):  # The caller's own request has had no effect.
-                raise Unavailable(f"cannot log in again: {error}", definite=True) from error
-            body = {"error": _INVALID_TOKEN, "detail": f"cannot log in again: {error}"}
+                raise Unavailable(f"{_LOGIN_FAILED}: {error}", definite=True) from error
+            body = {"error": _INVALID_TOKEN, "detail": f"{_LOGIN_FAILED}: {error}"}
             raise Unauthenticated(401, body) from error
 
     async def _log_in(self) -> _Attempt:

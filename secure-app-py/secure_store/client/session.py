@@ -28,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from secure_store.client._login import ClientToken, FileLogin
+from secure_store.client._login import ClientToken, FileLogin, is_failed_login
 from secure_store.client.errors import Refused, SecureError, Unavailable, Untrusted, WrongService
 from secure_store.client.models import NewToken
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
@@ -366,7 +366,15 @@ class Session:
         Nothing can change while the pair has no primary. As long as a node reports that state, this
         method keeps waiting beyond the timeout. With `is_brief`, it waits for `primary_wait_s`.
         """
-        return await self._token.call(partial(self._open_watch, target, last_id, is_brief=is_brief))
+        send = partial(self._open_watch, target, last_id, is_brief=is_brief)
+        while True:
+            try:
+                return await self._token.call(send)
+            except Unavailable as error:
+                # Without its primary, the replica rejects an expired token but issues no new one.
+                if is_brief or not is_failed_login(error):
+                    raise
+                await self.sleep(PRIMARY_WAIT_S)
 
     async def _open_watch(
         self, target: str, last_id: str, *, is_brief: bool
