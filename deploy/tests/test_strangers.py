@@ -173,6 +173,11 @@ async def test_client_reports_the_wrong_service(clusters, root, service, is_bloc
         call = caller(service, is_blocking, [stranger.url], root / service)
         with pytest.raises(import_module(LAYOUTS[service].package).WrongService):
             await call(WRITES[service])
+        if service == "lock" and is_blocking and answer.status < 300:
+            # The lock may have been granted, so a thread withdraws until a node responds.
+            stranger.paths.clear()
+            stranger.upstream, stranger.answer = clusters[service].url, None
+            await until(lambda: "/withdraw" in stranger.paths, "the withdrawal")
 
 
 @each_style
