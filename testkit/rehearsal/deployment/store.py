@@ -111,6 +111,8 @@ class StoreService(Service):
         peer_role = "replica" if node is self.configured_primary else "primary"
         if self.uses_witness:
             flags += [f"--witness={self.witness.url}", "--witness_cert=witness.crt"]
+        else:  # The next restart would otherwise pause the writes.
+            flags.append("--replication=available")
         if node in self.audit_files:
             flags.append(f"--audit_file={self.audit_files[node]}")
         return [
