@@ -34,7 +34,6 @@ from secure_store.client.models import NewToken
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
 from secure_store.vendor.nodekit.client.credentials import Token
-from secure_store.vendor.nodekit.client.delivery import Delivery
 from secure_store.vendor.nodekit.client.failover import Limits, limits_for
 from secure_store.vendor.nodekit.client.group import NodeGroup
 from secure_store.vendor.nodekit.client.messages import (
@@ -49,7 +48,7 @@ from secure_store.vendor.nodekit.client.review import Verdict, not_a_node
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
 from secure_store.vendor.nodekit.client.streams import Event
-from secure_store.vendor.nodekit.client.transport.transport import Exchange, Transport
+from secure_store.vendor.nodekit.client.transport.transport import Transport
 
 log = logging.getLogger(__name__)
 
@@ -90,17 +89,9 @@ class _Pair(NodeGroup):
             return not_a_node(SERVICE, response)
         return verdict
 
-    async def _fail_over(self, first_attempt: Exchange, limits: Limits, stall_s: float) -> Exchange:
-        """Retry a request. A write keeps its token, by which the nodes recognize the retry."""
-        return await Delivery(
-            first_attempt,
-            limits,
-            self.settings,
-            self.monitor,
-            self.transport,
-            self.review,
-            keeps_token=first_attempt.request.safety is not Safety.READ,
-        ).run(stall_s)
+    def keeps_token(self, request: Request) -> bool:
+        """Return whether a request is a write, whose retry the nodes recognize by its token."""
+        return request.safety is not Safety.READ
 
 
 class _SingleNode(_Pair):

@@ -14,7 +14,7 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
 from secure_store.core.access.token_quotas import JWT_PREFIX, LOGIN_PREFIXES
-from secure_store.core.access.tokens import Principal
+from secure_store.core.access.tokens import Principal, is_usable
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.vault.dialect import (
     Duration,
@@ -181,11 +181,8 @@ def _find_by_accessor(request: RequestContext, accessor: str | None) -> PutToken
         raise ApiError(400, "missing accessor")
     access.require(request, "admin", "tokens")
     token = request.service.view.tokens.by_accessor.get(accessor)
-    return token if token is not None and _is_usable(request, token) else None
-
-
-def _is_usable(request: RequestContext, token: PutToken) -> bool:
-    return token.uses_left != 0 and not 0 < token.expires_ms <= request.service.clock.now_ms()
+    is_found = token is not None and is_usable(token, request.service.clock.now_ms())
+    return token if is_found else None
 
 
 def _has_ended(request: RequestContext, token: PutToken) -> bool:
@@ -225,11 +222,11 @@ def list_accessors(request: RequestContext) -> Response:
     """List the accessors of all valid tokens."""
     reject_unsupported_headers(request)
     access.require(request, "admin", "tokens")
-    tokens = request.service.view.tokens.by_accessor.values()
+    now_ms = request.service.clock.now_ms()
     accessors = [
         token.accessor
-        for token in tokens
-        if _is_usable(request, token) and not _has_ended(request, token)
+        for token in request.service.view.tokens.by_accessor.values()
+        if is_usable(token, now_ms) and not _has_ended(request, token)
     ]
     if not accessors:
         raise not_found()

@@ -67,7 +67,6 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.errors import (
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
 from mesi_cache.vendor.nodekit.system import files
-from mesi_cache.vendor.nodekit.system.files import make_private
 
 MAX_ORIGIN_VERSIONS = 100_000
 # The writer thread also syncs the log, so it must not wait long for another process's lock.
@@ -176,7 +175,7 @@ class SqliteFile:
             # The file may be outside the private data directory. New journals get its mode.
             for suffix in ("", "-wal"):
                 with suppress(FileNotFoundError, PermissionError):  # Another owner's choice stays.
-                    make_private(Path(f"{path}{suffix}"))
+                    files.make_private(Path(f"{path}{suffix}"))
             has_checksums = row_checksums.has_checksums(self._writer)
             if not has_checksums:  # This takes effect only in a new file. See `free_space.py`.
                 self._writer.execute("PRAGMA auto_vacuum=INCREMENTAL")

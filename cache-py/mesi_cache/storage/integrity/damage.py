@@ -5,6 +5,7 @@ from pathlib import Path
 
 from mesi_cache.config import Config
 from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import redact_stored_text
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside as move_aside
 from mesi_cache.vendor.nodekit.system import remedies
 
@@ -34,8 +35,7 @@ class LostFileError(OSError):
 
 def describe_damage(path: Path, problem: object) -> str:
     """Return the sentence with which the log, `/readyz` and a refusal report a damaged file."""
-    # sqlite3 quotes text that it cannot decode. That may be a key, and `/readyz` needs no token.
-    return f"{path} is damaged: {str(problem).partition(' with text ')[0]}"
+    return f"{path} is damaged: {redact_stored_text(problem)}"
 
 
 def describe_remedy(config: Config) -> str:

@@ -20,6 +20,7 @@ from lock_manager.vendor.nodekit.lifecycle.disk.errors import (
     classify_read,
     indicates_damage,
     is_busy,
+    redact_stored_text,
 )
 from lock_manager.vendor.nodekit.system import files
 from lock_manager.vendor.nodekit.system.sqlite import (
@@ -178,9 +179,7 @@ def startup_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (CorruptStoreError, sqlite3.Error, *VALUE_ERRORS) as error:
-        # sqlite3 quotes text that it cannot decode. That may name a lock, and `/readyz` reports
-        # this error without a token.
-        text = " ".join(str(error).partition(" with text ")[0].split())
+        text = " ".join(redact_stored_text(error).split())
         kind = classify_read(error) if isinstance(error, sqlite3.Error) else ErrorKind.DAMAGED
         if kind is ErrorKind.FULL:
             raise StoreError(f"{file}: {text}; is the disk full?") from error

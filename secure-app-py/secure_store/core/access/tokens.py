@@ -89,6 +89,11 @@ def inherited_principal(roles: tuple[str, ...], ceilings: RoleSets) -> Principal
     return Principal("", roles, ceilings=role_sets, static_ids=read_static_ids(ceilings))
 
 
+def is_usable(token: PutToken, now_ms: int) -> bool:
+    """Return whether a token has neither expired nor been used up."""
+    return token.uses_left != 0 and not 0 < token.expires_ms <= now_ms
+
+
 def is_static(parent: str) -> bool:
     """Return whether `parent` is empty, a static token (`file:ops`), an AppRole or a JWT role."""
     return not parent or ":" in parent
@@ -139,9 +144,7 @@ class TokenSet:
         if accessor is None:
             return None
         token = self.by_accessor[accessor]
-        if (token.expires_ms and now_ms >= token.expires_ms) or token.uses_left == 0:
-            return None
-        return self._to_principal(token)
+        return self._to_principal(token) if is_usable(token, now_ms) else None
 
     def refresh(self, principal: Principal) -> Principal:
         """Return a principal with its current ancestors. An open stream can outlast an adoption."""
