@@ -149,11 +149,13 @@ class ValueCodec:
                 return b"%d" % value
             return wrap_bytes(serialize(self.serializer, value))
         if isinstance(value, bytes | bytearray | memoryview):
-            return wrap_bytes(bytes(value))
+            if type(value) is not bytes:
+                raise TypeError("value: it would be read back as bytes: convert it with bytes()")
+            return wrap_bytes(value)
         try:
             text = validation.encode(value)
         except TypeError as e:
-            raise TypeError(f"{e} (pass serializer= to store other types)") from None
+            raise TypeError(f"{e}, or pass serializer= to store other types") from None
         if text.startswith(MARKER_START):
             raise ValueError("value: an object's first key must not start with '$mesi_'")
         return text

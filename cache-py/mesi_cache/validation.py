@@ -77,11 +77,7 @@ def encode(value: Any) -> bytes:
     """
     if type(value) is msgspec.Raw:  # Already JSON text.
         return compact(value)
-    encoded = json_codec.to_json(value, "value")
-    # The two encodings differ only for Decimal.
-    if type(value) is not str and encoded != msgspec.json.encode(value):
-        raise TypeError("value: a Decimal would be read back as a float: convert it with str()")
-    return encoded
+    return json_codec.to_json(value, "value")
 
 
 def ttl_to_ms(ttl: Duration | None, name: str = "ttl") -> int:

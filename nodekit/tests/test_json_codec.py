@@ -2,12 +2,13 @@
 
 import datetime
 import enum
+from collections import OrderedDict
 from decimal import Decimal
 
 import msgspec
 import pytest
 
-from nodekit.formats.json_codec import decode_exactly, to_json
+from nodekit.formats.json_codec import argument_to_json, decode_exactly, to_json
 
 
 class Color(enum.StrEnum):
@@ -21,12 +22,9 @@ class Id(str):
 @pytest.mark.parametrize(
     ("value", "text"),
     [
-        ({"a": (1, None, True, 1.5)}, b'{"a":[1,null,true,1.5]}'),
+        ({"a": [1, None, True, 1.5, -0.0]}, b'{"a":[1,null,true,1.5,-0.0]}'),
         (1 << 70, b"1180591620717411303424"),
-        ([Decimal("1.10"), Decimal("1E+400")], b"[1.10,1E+400]"),
-        ([msgspec.Raw(b"0.0000001")], b"[0.0000001]"),
-        (Color.RED, b'"red"'),
-        ({Id("parent"): Id("b-1")}, b'{"parent":"b-1"}'),
+        ([msgspec.Raw(b"0.0000001"), msgspec.Raw(b"1E+400")], b"[0.0000001,1E+400]"),
     ],
 )
 def test_supported_value_is_encoded_exactly(value, text):
@@ -37,18 +35,48 @@ def test_supported_value_is_encoded_exactly(value, text):
     ("value", "error_type", "message"),
     [
         ({"a": [0, float("inf")]}, ValueError, "value.a[1]: JSON cannot represent inf"),
-        ([b"x"], TypeError, "value[0]: JSON cannot represent bytes"),
+        ([b"x"], TypeError, "value[0]: JSON cannot represent bytes: convert it to a string"),
         ({1: 2}, TypeError, "value: JSON keys must be strings, got 1"),
+        ({Color.RED: 2}, TypeError, "value: JSON keys must be strings, got <Color.RED"),
         (datetime.date(2020, 1, 1), TypeError, "value: JSON cannot represent date"),
-        ([Decimal("1.1"), {1}], TypeError, "value[1]: JSON cannot represent set"),
+        ([{1}], TypeError, "value[0]: JSON cannot represent set: convert it with list()"),
+        ({"a": (1,)}, TypeError, "value.a: JSON cannot represent tuple: convert it with list()"),
+        (
+            OrderedDict(),
+            TypeError,
+            "value: JSON cannot represent OrderedDict: convert it with dict",
+        ),
+        ([Color.RED], TypeError, "value[0]: JSON cannot represent Color: convert it with str()"),
+        # This one equals the float that it would become.
+        ([Decimal("1.5")], TypeError, "value[0]: JSON cannot represent Decimal: convert it with"),
+        ([Decimal("1E+400")], TypeError, "value[0]: JSON cannot represent Decimal"),
     ],
 )
 def test_lossy_value_is_rejected_with_path(value, error_type, message):
     with pytest.raises(error_type) as caught:
         to_json(value, "value")
-    assert str(caught.value) == message
+    assert str(caught.value).startswith(message)
 
 
-def test_numbers_survive_round_trip():
-    text = b"[1.10,12345678901234567.89,18446744073709551616]"
-    assert to_json(decode_exactly(text), "value") == text
+def test_exact_numbers_survive_round_trip():
+    text = b"[1.10,12345678901234567.89,18446744073709551616,1E+400]"
+    assert to_json(decode_exactly(text), "value", exact=True) == text
+
+
+@pytest.mark.parametrize(
+    ("value", "error_type", "message"),
+    [
+        (0.1, TypeError, r"write the float as Decimal\('0.1'\)"),
+        (Decimal(5), ValueError, "read back as an int"),
+        (Decimal("NaN"), ValueError, "non-finite"),
+    ],
+)
+def test_exact_encoding_rejects_numbers_that_change_type(value, error_type, message):
+    with pytest.raises(error_type, match=message):
+        to_json([value], "value", exact=True)
+
+
+def test_argument_may_be_tuple_or_subclass():
+    assert argument_to_json({Id("roles"): (Color.RED, True)}, "x") == b'{"roles":["red",true]}'
+    with pytest.raises(TypeError, match="key: JSON cannot represent bytes"):
+        argument_to_json(b"a", "key")

@@ -13,7 +13,7 @@ from message_queue.client.items import Reply
 from message_queue.client.message import Message
 from message_queue.client.requests import (
     check_name,
-    encode_mapping,
+    encode_argument,
     encode_value,
     hash_batch_key,
     message_options,
@@ -230,7 +230,9 @@ class QueueClient(AsyncOnly):
 
         Args:
             queue: Name of the queue. It is created if it does not exist.
-            body: Any value that can be serialized as JSON. A `Decimal` is sent as a number.
+            body: A `dict` with `str` keys, a `list`, `str`, `int`, finite `float`, `bool` or None,
+                nested in any way. A consumer would get another type in place of a tuple, an enum
+                or a `Decimal`, so those raise `TypeError`.
             headers: Metadata for consumers. The values must be JSON scalars.
             delay: How long the message stays invisible to consumers, in seconds or as a
                 `timedelta`.
@@ -319,7 +321,7 @@ class QueueClient(AsyncOnly):
         item["body"] = encode_value(body, "body")
         session = self._current_session()
         if key is not None:
-            item["dedupe_id"] = encode_value(key, "idempotency_key")
+            item["dedupe_id"] = encode_argument(key, "idempotency_key")
         elif once:
             item["dedupe_id"] = session.next_idempotency_key()
         return await session.produce(partition_of(name), name, item, once or key is not None)
@@ -555,7 +557,7 @@ class QueueClient(AsyncOnly):
             Refused: The filter is invalid (400), or the token lacks access to a name (403).
             QueueError: The request failed for another reason. It is safe to repeat.
         """
-        body = encode({"filter": encode_mapping(filter, "filter")})
+        body = encode({"filter": encode_argument(filter, "filter")})
         await self._call("PUT", _subscription_path(topic, queue), body)
 
     async def unsubscribe(self, topic: str, queue: str) -> None:

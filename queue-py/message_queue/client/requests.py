@@ -9,7 +9,7 @@ from msgspec import Raw
 
 from message_queue.client import tracing
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
-from message_queue.vendor.nodekit.formats.json_codec import to_json
+from message_queue.vendor.nodekit.formats.json_codec import argument_to_json, to_json
 
 
 def check_name(name: str, argument: str) -> str:
@@ -17,7 +17,7 @@ def check_name(name: str, argument: str) -> str:
     if not isinstance(name, str):
         raise TypeError(f"{argument} must be a string, got {type(name).__name__}")
     if not name.isascii():
-        to_json(name, argument)  # This rejects lone surrogates.
+        argument_to_json(name, argument)  # This rejects lone surrogates.
     return name
 
 
@@ -46,9 +46,9 @@ def encode_value(value: Any, argument: str) -> Any:
     return Raw(to_json(value, argument))
 
 
-def encode_mapping(value: object, argument: str) -> Any:
-    """Do the same as `encode_value`, but accept any mapping in place of a dict."""
-    return encode_value(dict(value) if isinstance(value, Mapping) else value, argument)
+def encode_argument(value: object, argument: str) -> Any:
+    """Do the same as `encode_value` for an argument that no consumer reads, such as a priority."""
+    return Raw(argument_to_json(dict(value) if isinstance(value, Mapping) else value, argument))
 
 
 def message_options(
@@ -63,14 +63,15 @@ def message_options(
     """Return the request fields for the options of a message that differ from their defaults."""
     fields: dict[str, Any] = {}
     if (all_headers := tracing.inject(headers)) is not None:
-        fields["headers"] = encode_mapping(all_headers, "headers")
+        plain = dict(all_headers) if isinstance(all_headers, Mapping) else all_headers
+        fields["headers"] = encode_value(plain, "headers")
     # Omit only the integer 0. Values such as False and 0.0 must be validated.
     if delay is not None or delay_ms or type(delay_ms) is not int:
         fields["delay_ms"] = merge_milliseconds("delay", delay, delay_ms, 0)
     if priority or type(priority) is not int:
-        fields["priority"] = encode_value(priority, "priority")
+        fields["priority"] = encode_argument(priority, "priority")
     if ttl is not None or ttl_ms is not None:
         fields["ttl_ms"] = merge_milliseconds("ttl", ttl, ttl_ms)
     if group_id is not None:
-        fields["group_id"] = encode_value(group_id, "group_id")
+        fields["group_id"] = encode_argument(group_id, "group_id")
     return fields

@@ -15,7 +15,7 @@ from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
 from secure_store.vendor.nodekit.client.arguments import Duration, to_milliseconds
 from secure_store.vendor.nodekit.client.redaction import Redacted
-from secure_store.vendor.nodekit.formats.json_codec import to_json
+from secure_store.vendor.nodekit.formats.json_codec import argument_to_json
 
 
 class NewSecretId(Redacted, msgspec.Struct, frozen=True):
@@ -384,4 +384,4 @@ def _durations(**durations: Duration | None) -> dict[str, int]:
 
 def _encode_body(**fields: object) -> msgspec.Raw:
     present = {name: value for name, value in fields.items() if value is not None}
-    return msgspec.Raw(to_json(present, "request"))
+    return msgspec.Raw(argument_to_json(present, "request"))

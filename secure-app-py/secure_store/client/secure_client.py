@@ -26,7 +26,7 @@ from secure_store.vendor.nodekit.client.messages import build_target
 from secure_store.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from secure_store.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 from secure_store.vendor.nodekit.client.transport.transport import Exchange, Transport
-from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_json
+from secure_store.vendor.nodekit.formats.json_codec import argument_to_json, decode_exactly, to_json
 
 DEFAULT_TIMEOUT_S = 15.0
 ASK_TIMEOUT_S = 10.0
@@ -204,19 +204,22 @@ class SecureClient(CredentialMethods, AsyncOnly):
         expected_version: int | None = None,
         ttl: Duration | None = None,
         ttl_ms: int | None = None,
+        exact: bool = False,
         idempotency_key: str | None = None,
     ) -> Written:
         """Store a new version of a key.
 
         Args:
             key: The key to write.
-            value: Any value that JSON can represent exactly. That excludes infinity, bytes, sets,
-                dates, and dictionaries with keys that are not strings. A `Decimal` is stored with
-                all its digits.
+            value: A `dict` with `str` keys, a `list`, `str`, `int`, finite `float`, `bool` or None,
+                nested in any way. Other types would be read back as one of these, so they are
+                rejected. That includes tuples, enums, dates and bytes.
             expected_version: Write only if this is the current version. With 0, write only if the
                 key has no value.
             ttl: Lifetime of the value, in seconds or as a `timedelta`.
             ttl_ms: The same in milliseconds.
+            exact: Take fractional numbers as `Decimal` instead of `float`, as `get` returns them
+                with the same argument. They are stored with all their digits.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
                 valid for 24 hours, with the same token. By default, each call generates its own.
                 See `login_jwt` for a token that the client replaces.
@@ -226,12 +229,12 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
         Raises:
             Conflict: `expected_version` is not the current version.
-            TypeError: The value contains a type that JSON lacks, such as bytes or a date.
+            TypeError: The value contains a type that JSON lacks, such as a tuple or a date.
             ValueError: The value contains something that JSON would alter, such as infinity.
         """
         ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
         body = _encode_fields(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
-        body["value"] = _encode_json(value, "value")
+        body["value"] = msgspec.Raw(to_json(value, "value", exact=exact))
         return await self._write("/set", body, idempotency_key)
 
     async def get_bytes(self, key: str, *, version: int | None = None) -> Entry:
@@ -349,13 +352,18 @@ class SecureClient(CredentialMethods, AsyncOnly):
         )
 
     async def txn(
-        self, ops: Iterable[Mapping[str, Any]], *, idempotency_key: str | None = None
+        self,
+        ops: Iterable[Mapping[str, Any]],
+        *,
+        exact: bool = False,
+        idempotency_key: str | None = None,
     ) -> Versions:
         """Perform several operations atomically.
 
         Args:
             ops: The operations, as in `POST /txn`. Each has an `op` (`set`, `delete` or `check`)
                 and a `key`, and may have a `value`, an `expected_version`, and a `ttl` or `ttl_ms`.
+            exact: Take fractional numbers in the values as `Decimal`, as in `set`.
             idempotency_key: Lets a later call repeat this write without applying it twice. It is
                 valid for 24 hours, with the same token. By default, each call generates its own.
 
@@ -367,7 +375,9 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: A key to delete has no value. Nothing was changed.
         """
         rows = _to_rows(ops, "ops")
-        body = {"ops": [_encode_op(op, f"ops[{index}]") for index, op in enumerate(rows)]}
+        body = {
+            "ops": [_encode_op(op, f"ops[{index}]", exact=exact) for index, op in enumerate(rows)]
+        }
         await self._start_watches()
         response = await self._mutate("POST", "/txn", body, idempotency_key=idempotency_key)
         versions: Versions = response.body["versions"]
@@ -762,16 +772,18 @@ def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:
         raise TypeError(f"{name} must be a list of dictionaries") from None
 
 
-def _encode_op(fields: dict[str, Any], name: str) -> dict[str, Any]:
+def _encode_op(fields: dict[str, Any], name: str, *, exact: bool) -> msgspec.Raw:
     if (ttl := fields.pop("ttl", None)) is not None:
         fields["ttl_ms"] = merge_milliseconds(f"{name}.ttl", ttl, fields.get("ttl_ms"))
-    return {field: _encode_json(value, f"{name}.{field}") for field, value in fields.items()}
-
-
-def _encode_json(value: Any, name: str) -> msgspec.Raw:
-    """Encode a value, or raise an error that names it."""
-    return msgspec.Raw(to_json(value, name))
+    if "value" in fields:
+        fields["value"] = msgspec.Raw(to_json(fields["value"], f"{name}.value", exact=exact))
+    return msgspec.Raw(argument_to_json(fields, name))
 
 
 def _encode_fields(**fields: Any) -> dict[str, Any]:
-    return {name: _encode_json(value, name) for name, value in fields.items() if value is not None}
+    """Encode the arguments that are not None, or raise an error that names the invalid one."""
+    return {
+        name: msgspec.Raw(argument_to_json(value, name))
+        for name, value in fields.items()
+        if value is not None
+    }

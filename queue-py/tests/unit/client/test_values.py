@@ -55,20 +55,12 @@ async def test_numbers_of_any_size_keep_their_digits(number: str) -> None:
     [item] = parse(b'{"op":"produce","queue":"q","body":%b}' % number.encode())
     assert bytes(item.body) == number.encode()  # type: ignore[union-attr]
     client = FakeClient()
-    await client.produce("q", Decimal(number))
-    assert Decimal(msgspec.json.decode(client.last_request, type=DecimalBody).body) == Decimal(
-        number
-    )
-
-
-class DecimalBody(msgspec.Struct):
-    """A produce request whose body is a number."""
-
-    body: Decimal
+    await client.produce("q", msgspec.Raw(number))
+    assert b'"body":' + number.encode() in client.last_request
 
 
 @pytest.mark.parametrize(
-    "body", [None, 0, False, "", "é😀", [], {}, {"a": [1, {"b": 1.5}]}, (1, (2,)), 1 << 70]
+    "body", [None, 0, False, "", "é😀", [], {}, {"a": [1, {"b": 1.5}]}, 1 << 70]
 )
 async def test_json_values_are_sent_unchanged(body: object) -> None:
     client = FakeClient()
@@ -88,6 +80,8 @@ class Color(enum.Enum):
         (b"bytes", "body: JSON cannot represent bytes"),
         ({"at": datetime.datetime.now(datetime.UTC)}, "body.at: JSON cannot represent datetime"),
         ({1: 2}, "body: JSON keys must be strings, got 1"),
+        ({"amount": Decimal("19.90")}, r"body\.amount: JSON cannot represent Decimal"),
+        ([(1, 2)], r"body\[0\]: JSON cannot represent tuple"),
         ({1, 2}, "body: JSON cannot represent set"),
         ([Color.RED], r"body\[0\]: JSON cannot represent Color"),
         ("\ud800", "body: .*surrogates"),
