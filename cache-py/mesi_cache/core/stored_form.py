@@ -12,6 +12,7 @@ In this form, a binary value takes a third more space. A long key keeps its begi
 prefixes still match.
 """
 
+import re
 from binascii import a2b_base64, b2a_base64
 from hashlib import blake2b
 
@@ -26,6 +27,7 @@ UNREADABLE = b'{"$mesi_unreadable":true}'
 UNREADABLE_REASON = "The value in the store is too large to read: overwrite or delete it"
 _BYTES_START, _BYTES_END = b'{"$mesi_bytes":"', b'"}'
 _BEGINNING_BYTES = 220
+_UNSAFE_SEGMENT = re.compile(r"(?:^|[/\\])\.{0,2}(?:[/\\;]|\Z)")
 
 
 def shorten_key(key: str) -> str:
@@ -35,6 +37,19 @@ def shorten_key(key: str) -> str:
         return key
     beginning = encoded[:_BEGINNING_BYTES].decode(errors="ignore")  # Drop a split character.
     return f"{beginning}#{blake2b(encoded, digest_size=16).hexdigest()}"
+
+
+def is_safe_path(key: str) -> bool:
+    """Return whether `key` has no empty, `.` or `..` segment, as an HTTP origin requires.
+
+    Percent-encoding does not hide such a segment. nginx decodes a path, resolves its dot segments
+    and merges its slashes, so the key would name another key's resource, a directory, or a resource
+    outside of the store (RFC 3986, sections 5.2.4 and 7.3). A backslash separates segments too, as
+    it does on Windows. Servlet containers ignore the part of a segment after a semicolon.
+
+    The shortened form of a safe key is safe.
+    """
+    return _UNSAFE_SEGMENT.search(key) is None
 
 
 def wrap_bytes(content: bytes | bytearray | memoryview) -> bytes:
