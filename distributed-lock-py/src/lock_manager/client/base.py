@@ -5,7 +5,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from lock_manager.client import specs
 from lock_manager.client.identity import derive_client_id, new_client_id
@@ -299,6 +299,20 @@ def require_spec(source: SpecSource) -> LockSpec:
     if isinstance(source, LockSpec):
         return source
     raise TypeError("a lock whose name is a function can be used only as a decorator")
+
+
+def check_decorated[F](function: F | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> F:
+    """Return the function to decorate, or raise `TypeError` if a lock got any other arguments.
+
+    A bare `@client.lock` takes the decorated function for one that computes the name. The lock then
+    replaces that function, and receives its calls.
+    """
+    if args or kwargs or not (isinstance(function, classmethod) or callable(function)):
+        raise TypeError(
+            'a lock needs a name: decorate the function with @client.lock("name") or '
+            '@client.locks(["a", "b"]), instead of a bare @client.lock or @client.locks'
+        )
+    return cast("F", function)
 
 
 def spec_for_call(source: SpecSource, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LockSpec:

@@ -6,10 +6,10 @@ import math
 from collections.abc import AsyncGenerator, Callable, Generator, Hashable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import FrameType, TracebackType
-from typing import Any, cast
+from typing import Any, Never, cast
 
 from lock_manager.client import handles, locks
-from lock_manager.client.base import SpecSource, require_spec, spec_for_call
+from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
 from lock_manager.client.errors import LockError, is_busy, lease_lost, not_held
 from lock_manager.client.leases import lease_time
@@ -319,7 +319,9 @@ class Lock(LookupTarget):
         hold = self._holds.select_only()
         return [] if hold is None else [hold]
 
-    def __call__[F: Callable[..., Any]](self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](
+        self, function: F | None = None, /, *args: Never, **kwargs: Never
+    ) -> F:
         """Decorate a function, a generator or a coroutine function, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. A coroutine
@@ -328,6 +330,7 @@ class Lock(LookupTarget):
         To read `held` in the function, assign the lock to a variable and decorate with `@lock`. Put
         the lock below other decorators, such as `contextmanager`.
         """
+        function = check_decorated(function, args, kwargs)
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):

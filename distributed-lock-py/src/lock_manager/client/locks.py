@@ -6,9 +6,9 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable
 from contextlib import aclosing
 from types import FrameType, TracebackType
-from typing import Any, cast
+from typing import Any, Never, cast
 
-from lock_manager.client.base import SpecSource, require_spec, spec_for_call
+from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
 from lock_manager.client.cancellation import BlockCanceler
 from lock_manager.client.errors import LockError, is_busy, lease_lost, not_held
 from lock_manager.client.handles import LockHandle, create_handle
@@ -281,7 +281,9 @@ class Lock(LookupTarget, AsyncOnly):
 
     __aexit__ = PairedExit(_exit)
 
-    def __call__[F: Callable[..., Any]](self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](
+        self, function: F | None = None, /, *args: Never, **kwargs: Never
+    ) -> F:
         """Decorate a coroutine function or an asynchronous generator, so that it holds the lock.
 
         A generator holds the lock from its first step until it ends or is closed. If the lock is
@@ -290,6 +292,7 @@ class Lock(LookupTarget, AsyncOnly):
         To read `held` in the function, assign the lock to a variable and decorate with `@lock`. Put
         the lock below other decorators, such as `asynccontextmanager`.
         """
+        function = check_decorated(function, args, kwargs)
         if isinstance(function, staticmethod | classmethod):
             return cast("F", type(function)(self(function.__func__)))
         if inspect.isgeneratorfunction(function):

@@ -129,6 +129,8 @@ def build_options(
     if lease_ms is not None:
         fields["ttl_ms"] = lease_ms
     if value is not None:
+        if type(value) is not str:  # `leader` would not return a subclass, such as an enum.
+            raise InvalidArgument("value", f"expected a plain string, got {value!r}")
         fields["value"] = _check_text(value, "value", MAX_VALUE_BYTES)
     return Options(
         total_wait_ms, has_explicit_wait, lease_ms, reentrant, fields, wait_ms is STANDBY_WAIT_MS
