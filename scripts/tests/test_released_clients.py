@@ -75,3 +75,31 @@ async def test_store_recipe(clusters, tmp_path):
     recipe = released_file(LAST_VERSION, "recipes/deploy_secrets.py")
     arguments = ["shop", "--", "printenv", "DB_PASSWORD"]
     assert await run_python(recipe, *arguments, cwd=tmp_path, env=environment) == "secret\n"
+
+
+MEMOIZING_WORKER = """
+import datetime, os, sys, uuid
+from mesi_cache.blocking import CacheClient
+
+@CacheClient().memoize(prefix="price")
+def price(sku: uuid.UUID, day: datetime.date, *, tax=19, options={"net": True}) -> list[str]:
+    return [sys.argv[2]]
+
+arguments = uuid.UUID(int=5), datetime.date(2026, 1, 2)
+print(price.invalidate(*arguments) if sys.argv[1] == "invalidate" else price(*arguments)[0])
+"""
+
+
+async def test_workers_of_both_releases_invalidate_each_other(clusters, tmp_path):
+    async def run(version, action, result=""):
+        environment = client_environment("cache", clusters["cache"], version)
+        arguments = ("-c", MEMOIZING_WORKER, action, result)
+        return (await run_python(*arguments, cwd=tmp_path, env=environment)).strip()
+
+    assert await run(LAST_VERSION, "call", "a") == "a"
+    assert await run(None, "invalidate") == "True"
+    assert await run(LAST_VERSION, "call", "b") == "b"
+    assert await run(None, "call", "c") == "c", "the result has no hash of its type"
+    assert await run(LAST_VERSION, "call", "d") == "c"
+    assert await run(LAST_VERSION, "invalidate") == "True"
+    assert await run(None, "call", "e") == "e"

@@ -9,7 +9,7 @@ from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.memoized import ResultSource
 from mesi_cache.core.step import Found
 from mesi_cache.memoize import circuit_breaker
-from mesi_cache.memoize.call_keys import NameRegistry
+from mesi_cache.memoize.names import NameRegistry
 from mesi_cache.operations import CacheOperations
 from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.messages import Safety

@@ -15,10 +15,9 @@ from msgspec import UNSET
 from mesi_cache.core.step import Found
 from mesi_cache.memoize import Cache
 from mesi_cache.memoize.cached_function import CachedFunction, is_in_progress, mark_in_progress
-from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.computations import ComputationAbandonedError, consume_exception
+from mesi_cache.memoize.names import NameRegistry
 from mesi_cache.serializers import Serializer
-from mesi_cache.validation import ttl_to_ms
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run, submit
 from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 
@@ -68,18 +67,15 @@ class Memoized[**P, T]:
             )
         if unknown := options.keys() - _OPTIONS:
             raise TypeError(f"memoize: unknown option {min(unknown)}=")
-        ttl_to_ms(options.get("ttl"))  # Reject an invalid value before the first call.
-        ttl_to_ms(options.get("rerun_after"), "rerun_after")
         functools.update_wrapper(self, function)
         self._function_type = function_type
         self._function = function
         self._source = source
-        self._options = options
-        self._cached: CachedFunction | None = None
+        self._cached = CachedFunction(function, source.serializer, source.names, **options)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result, or compute and cache it."""
-        cached = self._cached or self._prepare()
+        cached = self._cached
         key = cached.key_of(*args, **kwargs)
         value: T = cached.decode_hit(*self._source.find(key, cached.generation_key))
         if value is not UNSET:
@@ -106,7 +102,7 @@ class Memoized[**P, T]:
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
-        return (self._cached or self._prepare()).key_of(*args, **kwargs)
+        return self._cached.key_of(*args, **kwargs)
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the result for these arguments on all nodes. Return whether there was one."""
@@ -117,15 +113,7 @@ class Memoized[**P, T]:
 
         For a method, this covers all instances.
         """
-        self._source.delete((self._cached or self._prepare()).generation_key)
-
-    def _prepare(self) -> CachedFunction:
-        """Derive the function's name at its first use, when its closure is complete."""
-        cached = CachedFunction(self._function, self._source.serializer, **self._options)
-        if self._options.get("prefix") is None:
-            self._source.names.register(function_name(self._function), self._function, self)
-        self._cached = cached
-        return cached
+        self._source.delete(self._cached.generation_key)
 
 
 class _BoundMemoized(functools.partial[Any]):

@@ -1,8 +1,8 @@
 """Canonical text for the arguments of a memoized call.
 
-Equal arguments produce the same text in every process, and different arguments never share a text.
-JSON alone is not enough for that: it encodes a date, a UUID and a string alike, turns a tuple into
-a list, and writes a set in arbitrary order.
+The same arguments produce the same text in every process, and arguments that a function can tell
+apart never share a text. JSON alone is not enough for that: it encodes a date, a UUID and a string
+alike, turns a tuple into a list, and writes a set in arbitrary order.
 
 At each position, one Python type is therefore *expected* for each kind of JSON value. It is the
 type in the parameter's annotation (`day: date`), or else JSON's natural type (str, int, list or
@@ -14,53 +14,44 @@ type:
     f(day)         f(date(2026, 12, 18))  [datetime.date("2026-12-18")]
     f(day: date)   f(date(2026, 12, 18))  ["2026-12-18"]
 
-Arguments are equal if they have the same type and compare equal. 1, 1.0 and True are different
-arguments, and so is the same instant with two UTC offsets, because a function can distinguish them.
+The text is therefore stricter than `==`. It covers the order of a dictionary, the digits of a
+`Decimal`, the sign of zero, the time zone, and every attribute of a record. It does not cover an
+object's identity or the iteration order of a set, which differ between processes. A type that is
+not listed here is rejected, and so is a subclass of a listed type other than a record.
 
-This text is part of the cache keys, so the format must not change.
+This text is part of the cache keys. After a change, `invalidate` in one release of a program would
+not reach the results of another.
 """
 
-import annotationlib
-import dataclasses
 import datetime
-import decimal
 import math
+import pickle
+import struct
 import types
 import typing
-import uuid
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum, Flag
 from functools import cache
+from numbers import Real
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
+from mesi_cache.memoize.fields import (
+    attributes_of,
+    field_names,
+    resolve_annotations,
+    unwrap_annotation,
+)
+from mesi_cache.memoize.names import class_name
 from mesi_cache.memoize.type_tags import STRING_TYPES
 
 SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 """Types whose JSON encoding is unambiguous."""
 
-_DICTS: Final = frozenset({dict, defaultdict, Counter})
-
-# For each base type, a function that converts an instance of a subclass to that type.
-_BASE_CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
-    uuid.UUID: lambda value: uuid.UUID(int=value.int),
-    list: list,
-    tuple: tuple,
-    set: set,
-    frozenset: frozenset,
-    dict: dict,
-    datetime.datetime: lambda value: datetime.datetime.combine(
-        datetime.date(value.year, value.month, value.day),
-        datetime.time(value.hour, value.minute, value.second, value.microsecond, value.tzinfo),
-    ),
-    datetime.date: lambda value: datetime.date(value.year, value.month, value.day),
-}
-
-
-class UnsupportedArgumentError(TypeError):
-    """A value whose type provides no reliable way to compare it across processes."""
+_OTHER_MAPPINGS: Final = frozenset({OrderedDict, Counter, defaultdict, frozendict})
 
 
 class ExpectedTypes(NamedTuple):
@@ -97,19 +88,21 @@ def expects_plain_json(expected: ExpectedTypes) -> bool:
 
 
 def canonical_text(value: Any, expected: ExpectedTypes = UNANNOTATED) -> str:
-    """Return the canonical text of `value`, or raise `UnsupportedArgumentError`."""
+    """Return the canonical text of `value`, or raise `TypeError`."""
     cls: Any = type(value)
     if cls in SCALARS:
         expected_type = expected.text if cls is str else expected.number if cls is int else cls
         return _tag_if_unexpected(cls, _to_json(value), expected_type)
     if cls is float:
-        if not math.isfinite(value):
-            return f'float("{value}")'
-        return _to_json(value + 0.0)  # Adding 0.0 turns -0.0 into 0.0.
+        if math.isnan(value):  # A NaN has a sign and a payload, which its text lacks.
+            return f"float({struct.pack('>d', value).hex()})"
+        return _to_json(value) if math.isfinite(value) else f'float("{value}")'
+    if cls is datetime.datetime or cls is datetime.time:
+        return _time_text(value, expected)
     if cls in STRING_TYPES:
-        return _tag_if_unexpected(cls, _to_json(_normalize(value)), expected.text)
-    if cls in _DICTS:
-        return _mapping_text(value, expected)
+        return _tag_if_unexpected(cls, _to_json(value), expected.text)
+    if cls is dict:
+        return _dict_text(value, expected)
     if cls is list or cls is tuple:
         return _tag_if_unexpected(
             cls,
@@ -127,20 +120,10 @@ def canonical_text(value: Any, expected: ExpectedTypes = UNANNOTATED) -> str:
     if isinstance(value, Enum):
         return _enum_text(value, expected)
     if isinstance(value, type):
-        return f"type({_to_json(qualified_name(value))})"
-    if cls is OrderedDict:
-        return f"collections.OrderedDict({canonical_text([list(item) for item in value.items()])})"
-    if cls.__module__ == "numpy":
-        return canonical_text(_from_numpy(value), expected)
-    if field_names(cls) is None and isinstance(value, tuple(_BASE_CONVERTERS)):
-        return canonical_text(_to_base_type(value), expected)
-    return _fields_text(value, expected)
-
-
-def qualified_name(obj: Any) -> str:
-    """Return the dotted name of a class or function, without the module for built-ins."""
-    module = obj.__module__
-    return obj.__qualname__ if module == "builtins" else f"{module}.{obj.__qualname__}"
+        return "type()" if value is expected.object else f"type({_to_json(class_name(value))})"
+    if field_names(cls) is not None:
+        return _record_text(value, expected)
+    return f"{class_name(cls)}({canonical_text(_to_content(value))})"
 
 
 def _tag_if_unexpected(cls: type, text: str, expected_type: type) -> str:
@@ -148,26 +131,36 @@ def _tag_if_unexpected(cls: type, text: str, expected_type: type) -> str:
     return (
         text
         if cls is expected_type or cls in (bool, types.NoneType)
-        else f"{qualified_name(cls)}({text})"
+        else f"{class_name(cls)}({text})"
     )
 
 
 def _to_json(value: Any) -> str:
-    try:
-        return msgspec.json.encode(value).decode()
-    except (TypeError, ValueError, msgspec.MsgspecError) as e:
-        raise UnsupportedArgumentError(str(e)) from None
+    return msgspec.json.encode(value).decode()
 
 
-def _normalize(value: Any) -> Any:
-    """Return the canonical form of a Decimal, such as 1.5 for 1.50. Other values pass through."""
-    if type(value) is not decimal.Decimal or not value.is_finite():
-        return value
-    shortest = value.normalize(decimal.Context(prec=decimal.MAX_PREC))
-    exponent = shortest.as_tuple().exponent
-    if isinstance(exponent, int) and 0 < exponent <= 30:  # Write 100 instead of 1E+2.
-        return shortest.quantize(decimal.Decimal(1), context=decimal.Context(prec=decimal.MAX_PREC))
-    return shortest if shortest else decimal.Decimal(0)
+def _time_text(value: datetime.datetime | datetime.time, expected: ExpectedTypes) -> str:
+    """Return the text of a datetime or a time. ISO 8601 has no form for a zone's rules or name."""
+    cls: Any = type(value)
+    if not value.fold and (value.tzinfo is None or value.tzinfo is datetime.UTC):
+        return _tag_if_unexpected(cls, _to_json(value), expected.text)
+    parts = [value.replace(tzinfo=None).isoformat(), value.tzinfo, value.fold]
+    return f"{class_name(cls)}({canonical_text(parts)})"
+
+
+def _to_content(value: Any) -> Any:
+    """Return a value that determines `value` together with its class, or raise `TypeError`."""
+    cls = type(value)
+    if cls in _OTHER_MAPPINGS and not attributes_of(value):
+        pairs = [list(item) for item in value.items()]
+        return [value.default_factory, pairs] if cls is defaultdict else pairs
+    if isinstance(value, datetime.tzinfo):
+        with suppress(pickle.PicklingError):  # Raised for a zone that was read from a file.
+            return value.__reduce__()[1:]  # The arguments from which pickle rebuilds the zone.
+    is_numpy_number = cls.__module__ == "numpy" and isinstance(value, Real)
+    if is_numpy_number and type(value.item()) in (int, float):  # A long double is not converted.
+        return value.item()
+    raise TypeError(f"cannot derive a key from a {cls.__qualname__}")
 
 
 def _expected_for_items(expected: ExpectedTypes) -> ExpectedTypes:
@@ -187,8 +180,8 @@ def _array_text(values: Sequence[Any], expected: ExpectedTypes) -> str:
     return f"[{','.join(map(canonical_text, values, expectations, strict=False))}]"
 
 
-def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
-    """Return the text of a mapping, sorted by key.
+def _dict_text(value: dict[Any, Any], expected: ExpectedTypes) -> str:
+    """Return the text of a dictionary.
 
     It is written as a JSON object only if all keys have the expected type, and as a list of pairs
     otherwise.
@@ -201,20 +194,18 @@ def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
     else:
         untagged_key_type = expected_key.number if key_type is int else str
     if any(type(key) is not untagged_key_type for key in value):
-        pairs = sorted((canonical_text(key), canonical_text(item)) for key, item in value.items())
-        return f"dict([{','.join(f'[{key},{item}]' for key, item in pairs)}])"
-    items = sorted(
-        (_key_text(key), canonical_text(item, expected_value)) for key, item in value.items()
-    )
-    return _tag_if_unexpected(
-        dict, f"{{{','.join(f'{key}:{item}' for key, item in items)}}}", expected.object
-    )
+        return f"dict({canonical_text([list(item) for item in value.items()])})"
+    items = [
+        f"{_key_text(key, expected_key)}:{canonical_text(item, expected_value)}"
+        for key, item in value.items()
+    ]
+    return _tag_if_unexpected(dict, f"{{{','.join(items)}}}", expected.object)
 
 
-def _key_text(key: Any) -> str:
-    """Return a mapping key as a JSON string. A number is put in quotes."""
-    text = _to_json(_normalize(key))
-    return text if text.startswith('"') else f'"{text}"'
+def _key_text(key: Any, expected: ExpectedTypes) -> str:
+    """Return a dictionary's key as a JSON string. A number is put in quotes."""
+    text = canonical_text(key, expected)
+    return text if text.startswith('"') else _to_json(text)
 
 
 def _enum_text(value: Enum, expected: ExpectedTypes) -> str:
@@ -222,106 +213,36 @@ def _enum_text(value: Enum, expected: ExpectedTypes) -> str:
     cls = type(value)
     if cls in (expected.text, expected.number):
         return _to_json(value.value)
-    identifier = value.value if isinstance(value, Flag) or value.name is None else value.name
-    return f"{qualified_name(cls)}({_to_json(identifier)})"
+    if isinstance(value, Flag):
+        return f"{class_name(cls)}({value.value})"
+    # The members that `_missing_` creates can share a name.
+    is_declared = cls.__members__.get(value.name) is value
+    return f"{class_name(cls)}({canonical_text(value.name if is_declared else [value.value])})"
 
 
-def _to_base_type(value: Any) -> Any:
-    """Convert a subclass instance, such as a database driver's UUID, to its base type."""
-    converted = next(
-        convert(value) for base, convert in _BASE_CONVERTERS.items() if isinstance(value, base)
-    )
-    if converted == value:
-        return converted
-    # The conversion lost information, such as nanoseconds.
-    raise UnsupportedArgumentError(f"cannot derive a key from a {qualified_name(type(value))}")
-
-
-def _from_numpy(value: Any) -> Any:
-    """Convert a NumPy scalar to the equivalent Python number or string."""
-    # The kinds are boolean, signed and unsigned integer, float, bytes and string.
-    if getattr(getattr(value, "dtype", None), "kind", "") in tuple("biufSU") and not value.ndim:
-        plain = value.item()
-        if type(plain) in (bool, int, float, str, bytes):
-            return plain
-    raise UnsupportedArgumentError(f"cannot derive a key from a {qualified_name(type(value))}")
-
-
-def _fields_text(value: Any, expected: ExpectedTypes) -> str:
-    """Return the text of an object from the fields that determine its equality.
-
-    This supports dataclasses, msgspec structs, pydantic models, attrs classes and named tuples.
-    """
+def _record_text(value: Any, expected: ExpectedTypes) -> str:
+    """Return the text of a record from all its attributes, or of a named tuple from its items."""
     cls: Any = type(value)
-    names = field_names(cls)
-    if names is None or getattr(value, "model_extra", None):
-        raise UnsupportedArgumentError(f"cannot derive a key from a {qualified_name(cls)}")
-    expectations = {
-        name: expected_types(annotation) for name, annotation in _annotations(cls).items()
-    }
+    expectations = _expected_for_fields(cls)
+    attributes = attributes_of(value)
     if isinstance(value, tuple):
+        if attributes:
+            raise TypeError(f"cannot derive a key from the attributes of a {cls.__qualname__}")
         texts = [
             canonical_text(item, expectations.get(name, UNANNOTATED))
-            for name, item in zip(names, value, strict=True)
+            for name, item in zip(cls._fields, value, strict=True)
         ]
         return _tag_if_unexpected(cls, f"[{','.join(texts)}]", expected.array)
-    untagged = cls is expected.object and _encodes_as_plain_object(cls)
     texts = [
-        f"{_to_json(name)}:"
-        f"{canonical_text(getattr(value, name), expectations.get(name, UNANNOTATED))}"
-        for name in names
+        f"{_to_json(name)}:{canonical_text(item, expectations.get(name, UNANNOTATED))}"
+        for name, item in attributes.items()
     ]
-    return _tag_if_unexpected(cls, f"{{{','.join(texts)}}}", cls if untagged else object)
+    return _tag_if_unexpected(cls, f"{{{','.join(texts)}}}", expected.object)
 
 
 @cache
-def field_names(cls: Any) -> tuple[str, ...] | None:
-    """Return the fields that determine the equality of `cls`, or None if they are unknown."""
-    if dataclasses.is_dataclass(cls):
-        return tuple(field.name for field in dataclasses.fields(cls) if field.compare)
-    if issubclass(cls, msgspec.Struct):
-        return tuple(cls.__struct_fields__)
-    if issubclass(cls, tuple):
-        return tuple(cls._fields) if hasattr(cls, "_fields") else None
-    if hasattr(cls, "model_dump_json"):
-        return tuple(cls.model_fields)
-    attributes = getattr(cls, "__attrs_attrs__", None)
-    return None if attributes is None else tuple(field.name for field in attributes if field.eq)
-
-
-@cache
-def _encodes_as_plain_object(cls: Any) -> bool:
-    """Return whether `cls` encodes as a JSON object with exactly its comparison fields."""
-    if issubclass(cls, msgspec.Struct):
-        config = cls.__struct_config__
-        keeps_field_names = cls.__struct_encode_fields__ == cls.__struct_fields__
-        return keeps_field_names and not (config.array_like or config.tag or config.omit_defaults)
-    all_fields: Sized = getattr(cls, "__dataclass_fields__", getattr(cls, "__attrs_attrs__", ()))
-    names = field_names(cls) or ()
-    return len(all_fields) == len(names) and not any(name.startswith("_") for name in names)
-
-
-@cache
-def _annotations(cls: Any) -> dict[str, Any]:
-    try:
-        return typing.get_type_hints(cls)
-    except NameError, TypeError, AttributeError:  # Names imported only for type checking.
-        return {}
-
-
-def resolve_annotations(function: Callable[..., Any]) -> dict[str, Any]:
-    """Return the annotations of `function`, with Any for those that cannot be resolved."""
-    raw_annotations = annotationlib.get_annotations(
-        function, format=annotationlib.Format.FORWARDREF
-    )
-    resolved: dict[str, Any] = {}
-    for name, annotation in raw_annotations.items():
-        holder = types.SimpleNamespace(__annotations__={name: annotation})
-        try:
-            resolved |= typing.get_type_hints(holder, getattr(function, "__globals__", {}))
-        except NameError, TypeError, AttributeError, SyntaxError:
-            resolved[name] = Any
-    return resolved
+def _expected_for_fields(cls: type) -> dict[str, ExpectedTypes]:
+    return {name: expected_types(hint) for name, hint in resolve_annotations(cls).items()}
 
 
 def expected_types(annotation: Any) -> ExpectedTypes:
@@ -334,13 +255,7 @@ def expected_types(annotation: Any) -> ExpectedTypes:
 
 @cache
 def _expected_types_cached(annotation: Any) -> ExpectedTypes:
-    while True:  # Unwrap NewType, type aliases and Annotated.
-        inner = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
-        if typing.get_origin(annotation) is typing.Annotated:
-            inner = typing.get_args(annotation)[0]
-        if inner is None or isinstance(annotation, type):
-            break
-        annotation = inner
+    annotation = unwrap_annotation(annotation)
     origin = typing.get_origin(annotation)
     if origin is typing.Union:
         return _expected_for_union(typing.get_args(annotation))

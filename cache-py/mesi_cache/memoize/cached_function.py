@@ -9,6 +9,7 @@ from msgspec import UNSET
 
 from mesi_cache.core.step import Found
 from mesi_cache.memoize.call_keys import CallKeys
+from mesi_cache.memoize.names import NameRegistry
 from mesi_cache.memoize.results import ResultCodec
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import MAX_TTL_S, Duration, ttl_to_ms
@@ -29,6 +30,7 @@ class CachedFunction:
         self,
         function: Callable[..., Any],
         serializer: Serializer | None,
+        names: NameRegistry,
         *,
         ttl: Duration | None = None,
         prefix: str | None = None,
@@ -38,7 +40,7 @@ class CachedFunction:
     ) -> None:
         self.ttl_ms = ttl_to_ms(ttl)
         self.rerun_after_s = ttl_to_ms(rerun_after, "rerun_after") / 1000 or MAX_TTL_S
-        self.key_of = CallKeys(function, prefix, key)
+        self.key_of = CallKeys(function, prefix, key, names)
         self.generation_key = self.key_of.generation_key
         self.results = ResultCodec(function, type, serializer)
 

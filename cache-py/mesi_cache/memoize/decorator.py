@@ -21,10 +21,10 @@ from mesi_cache.memoize.cached_function import (
     is_in_progress,
     mark_in_progress,
 )
-from mesi_cache.memoize.call_keys import NameRegistry, function_name
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.computations import Computations, WatchableCache
 from mesi_cache.memoize.methods import MemoizedMethod
+from mesi_cache.memoize.names import NameRegistry
 from mesi_cache.serializers import Serializer
 from mesi_cache.validation import Duration, ttl_to_ms
 
@@ -146,14 +146,25 @@ class Memoizer(ABC):
         storage until they expire, are replaced or are evicted. A result whose computation began
         before an invalidation is not cached, and neither is an exception.
 
-        Equal arguments produce the same key in every process. Arguments that cannot be compared by
-        value, such as `self`, need a `key` function. Put `@classmethod` below this decorator.
+        The same arguments produce the same key in every process. Arguments that the function could
+        tell apart have different keys even if they are equal, such as 1 and 1.0, `Decimal("5")` and
+        `Decimal("5.0")`, or two dictionaries in different orders. Pass `invalidate` the arguments
+        in the form that the calls use. Only the order of a set and a `cached_property` are ignored.
+
+        An argument may consist of JSON's types, tuples, sets, the mappings of `collections`, bytes,
+        dates and times, decimals, UUIDs, enums, classes, dataclasses, attrs classes, named tuples,
+        pydantic models and msgspec structs. Your classes must be importable, or be the parameter's
+        annotation. Anything else raises TypeError without a `key` function, including a subclass of
+        `dict` or `str`, and usually `self`. Put `@classmethod` below this decorator.
 
         A cached result has the same types and values as the original, or else the call raises
         TypeError. Dates, decimals, UUIDs, sets, tuples and enums need no declaration. Dataclasses,
         pydantic models and msgspec structs need a return annotation or `type` with their exact
         class. If the cache has a serializer, results are stored with it, and it must restore their
         types. For example, `json` does not restore a tuple.
+
+        A result is a miss if it was stored for another declared type, which includes the names and
+        types of nested fields. Other changes to the function need `invalidate_all()`.
 
         A result that is too large is returned but not cached, and a warning names the limit. That
         is 16 MiB for an embedded node, and the node's `--max_body_bytes` for a client.
@@ -180,8 +191,9 @@ class Memoizer(ABC):
             ttl: Seconds or a `timedelta` until a result expires, or None to keep it until it is
                 invalidated.
             prefix: The prefix of the cache keys. The default is the function's module and qualified
-                name. Pass it if those do not identify the function, for example in different
-                scripts that all run as `__main__`.
+                name. A script counts as the module that it is when imported. A closure, a lambda,
+                a bound method and a function without a file, as in a notebook, need a prefix. It
+                must name every value that they capture, as in `prefix=f"load:{table}"`.
             key: A function that takes the same arguments and returns a string that identifies them.
             type: The exact type of the results. The default is based on the return annotation.
             rerun_after: Seconds or a `timedelta` after which a waiting caller runs the function
@@ -191,7 +203,7 @@ class Memoizer(ABC):
             A `Memoized` function, or a decorator that returns one.
 
         Raises:
-            TypeError: The function is not a coroutine function, or its name is ambiguous.
+            TypeError: The function is not a coroutine function, or it needs a `prefix`.
         """
         cache, serializer = self._memoize_target()
         decorate = memoize(
@@ -232,6 +244,7 @@ def memoize[**P, T](
         cached = CachedFunction(
             function,
             serializer,
+            cache.memoized.names,
             ttl=ttl,
             prefix=prefix,
             key=key,
@@ -256,8 +269,6 @@ def memoize[**P, T](
             await cache.delete(cached.generation_key)
 
         vars(memoized).update(key=key_of, invalidate=invalidate, invalidate_all=invalidate_all)
-        if prefix is None:
-            cache.memoized.names.register(function_name(function), function, memoized)
         return cast("Memoized[P, T]", MemoizedMethod(memoized) if key_of.is_method else memoized)
 
     return decorate

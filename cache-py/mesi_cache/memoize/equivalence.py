@@ -8,18 +8,25 @@ objects that compare by identity.
 import datetime
 import decimal
 from collections import deque
-from functools import cached_property
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
-from mesi_cache.memoize.arguments import field_names
+from mesi_cache.memoize.fields import attributes_of, field_names
 
 _SIMPLE_TYPES = frozenset({str, int, bool, bytes, type(None)})
+
+
+class Difference(NamedTuple):
+    """The first item that a copy has changed. `path` is a suffix such as `.meta['span']`."""
+
+    path: str
+    original_type: type
 
 
 def have_same_types(copy: Any, original: Any) -> bool:
     """Return whether `copy` has the types of `original`, including those of a container's items.
 
-    Unlike `are_equivalent`, this accepts copies of objects that cannot be compared.
+    Unlike `find_difference`, this accepts copies of objects that cannot be compared.
     """
     if type(copy) is not type(original):
         return False
@@ -35,56 +42,61 @@ def have_same_types(copy: Any, original: Any) -> bool:
     return True
 
 
-def are_equivalent(copy: Any, original: Any) -> bool:
-    """Return whether `copy` has the same types and values as `original`, recursively."""
+def find_difference(copy: Any, original: Any) -> Difference | None:
+    """Return None if `copy` has the same types and values as `original`, recursively."""
     cls: Any = type(original)
     if type(copy) is not cls:
-        return False
+        return Difference("", cls)
     if cls in _SIMPLE_TYPES:
-        return bool(copy == original)
-    if isinstance(original, float | decimal.Decimal):
-        return str(copy) == str(original)  # This distinguishes -0.0 from 0.0, and accepts NaN.
-    if isinstance(original, datetime.datetime | datetime.time):
-        return _is_same_time(copy, original)
-    if isinstance(original, list | tuple | deque):
-        return len(copy) == len(original) and all(map(are_equivalent, copy, original, strict=True))
-    if isinstance(original, dict):
-        return are_equivalent(list(copy), list(original)) and are_equivalent(
-            list(copy.values()), list(original.values())
-        )
-    if isinstance(original, set | frozenset):
+        is_same = copy == original
+    elif isinstance(original, float | decimal.Decimal):
+        is_same = str(copy) == str(original)  # This distinguishes -0.0 from 0.0, and accepts NaN.
+    elif isinstance(original, datetime.datetime | datetime.time):
+        is_same = _is_same_time(copy, original)
+    elif isinstance(original, set | frozenset):
         items = {item: item for item in copy}
-        return copy == original and all(are_equivalent(items[item], item) for item in original)
-    if field_names(original.__class__) is not None:
-        copied, expected = _attributes(copy), _attributes(original)
-        return copied.keys() == expected.keys() and all(
-            are_equivalent(copied[name], value) for name, value in expected.items()
+        is_same = copy == original and not any(
+            find_difference(items[item], item) for item in original
         )
-    return (copy == original) is True
+    else:
+        return _compare_containers(copy, original)
+    return None if is_same else Difference("", cls)
+
+
+def _compare_containers(copy: Any, original: Any) -> Difference | None:
+    cls: Any = type(original)
+    if isinstance(original, list | tuple | deque):
+        if len(copy) == len(original):
+            return _compare_items("[{}]", range(len(copy)), copy, original)
+    elif isinstance(original, dict):
+        if not find_difference(list(copy), list(original)):
+            return _compare_items("[{!r}]", original, copy.values(), original.values())
+    elif field_names(cls) is not None:
+        copied, expected = attributes_of(copy), attributes_of(original)
+        if copied.keys() == expected.keys():
+            return _compare_items(".{}", expected, copied.values(), expected.values())
+    elif (copy == original) is True:
+        return None
+    return Difference("", cls)
+
+
+def _compare_items(
+    step: str, names: Iterable[Any], copies: Iterable[Any], originals: Iterable[Any]
+) -> Difference | None:
+    """Return the first difference between the items. `step` formats an item's name for the path."""
+    for name, copy, original in zip(names, copies, originals, strict=True):
+        if difference := find_difference(copy, original):
+            return difference._replace(path=step.format(name) + difference.path)
+    return None
 
 
 def _is_same_time(copy: Any, original: Any) -> bool:
-    """Compare two datetimes or times, including the rules of their time zones."""
+    """Compare two datetimes or times, including the rules and names of their time zones."""
     if copy.isoformat() != original.isoformat():
         return False
-    # Fixed offsets are interchangeable, whichever class represents them.
+    # Fixed offsets are interchangeable, whichever class represents them. pydantic's class omits
+    # "UTC" from a name such as "UTC+07:00".
     if original.tzinfo is not None and original.tzinfo.utcoffset(None) is not None:
-        return copy.tzinfo.utcoffset(None) is not None
+        names = {(each.tzname() or "").removeprefix("UTC") for each in (copy, original)}
+        return copy.tzinfo.utcoffset(None) is not None and len(names) == 1
     return bool(copy.tzinfo == original.tzinfo and copy.fold == original.fold)
-
-
-def _attributes(value: Any) -> dict[str, Any]:
-    """Return all state of a dataclass, struct or model, including what `==` ignores."""
-    cls: Any = type(value)
-    names = {
-        *(field_names(cls) or ()),
-        *getattr(cls, "__dataclass_fields__", ()),
-        *(field.name for field in getattr(cls, "__attrs_attrs__", ())),
-        *getattr(value, "__dict__", ()),
-        *(("model_extra", "__pydantic_private__") if hasattr(cls, "model_dump_json") else ()),
-    }
-    return {
-        name: getattr(value, name)
-        for name in names
-        if not isinstance(getattr(cls, name, None), cached_property) and hasattr(value, name)
-    }

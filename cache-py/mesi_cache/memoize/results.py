@@ -16,17 +16,20 @@ import logging
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from mesi_cache.core.stored_form import MAX_DIGITS
-from mesi_cache.memoize.arguments import resolve_annotations
-from mesi_cache.memoize.equivalence import are_equivalent, have_same_types
+from mesi_cache.memoize.equivalence import Difference, find_difference, have_same_types
+from mesi_cache.memoize.fields import resolve_annotations
+from mesi_cache.memoize.type_hash import hash_type
 from mesi_cache.memoize.type_tags import add_tags, remove_tags
 from mesi_cache.memoize.unset_fields import list_unset_fields, restore_unset_fields
 from mesi_cache.serializers import PickleSerializer, Serializer, serialize
+from mesi_cache.vendor.nodekit.formats.json_codec import is_exact_copy
 
 log = logging.getLogger(__name__)
 
@@ -56,9 +59,11 @@ class StoredResult[A](msgspec.Struct, omit_defaults=True):
     `value` is plain JSON, `annotated` is decoded with the return annotation, `tagged` has type
     tags, and `serialized` is the output of a serializer. `generation` is added when the result is
     stored (see `computations.py`). `unset_fields` accompanies `annotated` (see `unset_fields.py`).
+    `type_hash` identifies the declared result type (see `type_hash.py`).
     """
 
     generation: str = ""
+    type_hash: str = ""
     value: Any = UNSET
     annotated: A | UnsetType = UNSET
     tagged: Any = UNSET
@@ -76,13 +81,28 @@ class ResultCodec:
         self._name = getattr(function, "__qualname__", repr(function))
         self._has_explicit_type = result_type is not Any
         self._serializer = None if self._has_explicit_type else serializer
-        # The return annotation is resolved at the first call, because it may refer to names defined
-        # later.
-        self._decoder = (
-            msgspec.json.Decoder(StoredResult[result_type], dec_hook=_decode_hook)
-            if self._has_explicit_type
-            else None
-        )
+        self._explicit_type = result_type
+        if self._has_explicit_type:  # Reject a type that msgspec does not support.
+            self._decoder = _create_decoder(result_type)
+
+    # The return annotation is resolved at the first call, because it may refer to names that are
+    # defined later.
+    @cached_property
+    def _declared_type(self) -> Any:
+        if self._has_explicit_type:
+            return self._explicit_type
+        return resolve_annotations(inspect.unwrap(self._function)).get("return", Any)
+
+    @cached_property
+    def _type_hash(self) -> str:
+        return hash_type(self._declared_type)
+
+    @cached_property
+    def _decoder(self) -> msgspec.json.Decoder[StoredResult[Any]]:
+        try:
+            return _create_decoder(self._declared_type)
+        except TypeError, NameError:  # msgspec does not support the annotated type.
+            return _create_decoder(Any)
 
     def decode(self, text: bytes, generation: str | None = None) -> Any:
         """Return the result that `text` stores, or UNSET if it holds no usable result.
@@ -90,11 +110,11 @@ class ResultCodec:
         A result is unusable if it belongs to another generation than `generation`, or if it was
         stored by a version of the program with another result type or secret.
         """
-        decoder = self._decoder
-        if decoder is None:
-            decoder = self._decoder = self._create_decoder()
+        decoder, type_hash = self._decoder, self._type_hash
         try:
             stored = decoder.decode(text)
+            if stored.type_hash != type_hash:
+                return UNSET
             if generation is not None and stored.generation != generation:
                 return UNSET
             if self._has_explicit_type or stored.annotated is not UNSET:
@@ -120,26 +140,33 @@ class ResultCodec:
         if self._serializer is not None:
             return self._serialize(self._serializer, result)
         text = None
+        differences = [Difference("", type(result))]
         for stored in self._candidate_forms(result):
             with suppress(TypeError, ValueError, OverflowError):  # Try the next form.
-                candidate = _encode(stored)
+                candidate = self._encode(stored)
                 copy = self.decode(candidate)
-                if copy is not UNSET and are_equivalent(copy, result):
+                # Comparing plain JSON in one call is much faster than visiting its items.
+                is_plain_copy = stored.value is not UNSET and is_exact_copy(copy, result)
+                if not is_plain_copy and (difference := find_difference(copy, result)):
+                    differences.append(difference)
+                elif copy is not UNSET:
                     text = candidate
                     if not _HUGE_INTEGER.search(text):  # The HTTP API needs those tagged.
                         break
         if text is not None:
             return text
-        remedy = (
-            "pass its exact type as type=, or omit type= and"
-            if self._has_explicit_type
-            else "annotate the function with its exact type, or"
-        )
+        # The form that preserved the most shows what is missing.
+        path, cls = max(differences, key=lambda difference: len(difference.path))
+        omit_type = "omit type= and " if self._has_explicit_type else ""
         raise TypeError(
-            f"memoize: the result of {self._name}, a {type(result).__qualname__}, would change if "
-            f"it were stored as JSON: {remedy} create the cache with "
-            "serializer=PickleSerializer(secret)"
+            f"memoize: {self._name}: result{path}, a {cls.__qualname__}, would change if it were "
+            "stored as JSON: declare its exact type in the return annotation, a field's annotation "
+            f"or type=, or {omit_type}create the cache with serializer=PickleSerializer(secret)"
         )
+
+    def _encode(self, stored: StoredResult[Any]) -> bytes:
+        stored.type_hash = self._type_hash
+        return _encode(stored)
 
     def _serialize(self, serializer: Serializer, result: Any) -> bytes:
         """Return the stored form of `result`, or raise TypeError if `serializer` changes it."""
@@ -155,7 +182,7 @@ class ResultCodec:
                 f"{failure} with its original types: return only types that the serializer "
                 "preserves, or use PickleSerializer(secret)"
             )
-        return _encode(StoredResult(serialized=data))
+        return self._encode(StoredResult(serialized=data))
 
     def _candidate_forms(self, result: Any) -> Iterator[StoredResult[Any]]:
         if self._has_explicit_type:
@@ -169,12 +196,6 @@ class ResultCodec:
             return
         yield StoredResult(tagged=tagged)
 
-    def _create_decoder(self) -> msgspec.json.Decoder[StoredResult[Any]]:
-        return_type = resolve_annotations(inspect.unwrap(self._function)).get("return", Any)
-        try:
-            return msgspec.json.Decoder(
-                StoredResult[return_type],  # type: ignore[valid-type]  # known at run time
-                dec_hook=_decode_hook,
-            )
-        except TypeError, NameError:  # msgspec does not support the annotated type.
-            return msgspec.json.Decoder(StoredResult[Any])
+
+def _create_decoder(result_type: Any) -> msgspec.json.Decoder[StoredResult[Any]]:
+    return msgspec.json.Decoder(StoredResult[result_type], dec_hook=_decode_hook)

@@ -8,7 +8,6 @@ data in the cache cannot make a reader run code.
 import datetime
 import decimal
 import math
-import sys
 import uuid
 from collections import Counter, OrderedDict, defaultdict
 from enum import Enum
@@ -18,6 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from mesi_cache.core.stored_form import MAX_DIGITS
+from mesi_cache.memoize.names import find_class
 
 _INTEGER_LIMIT: Final = 10**MAX_DIGITS  # The HTTP API rejects longer integers.
 
@@ -75,7 +75,7 @@ def _to_tag_and_content(value: Any) -> tuple[str, Any]:
         return cls.__name__, [[add_tags(key), add_tags(item)] for key, item in value.items()]
     if cls is defaultdict and value.default_factory in _DEFAULT_FACTORIES.values():
         return "defaultdict", [value.default_factory.__name__, add_tags(dict(value))]
-    if _find_class(cls.__module__, cls.__qualname__) is cls:
+    if find_class(cls.__module__, cls.__qualname__) is cls:
         if isinstance(value, Enum):
             return "enum", [cls.__module__, cls.__qualname__, add_tags(value.value)]
         if isinstance(value, tuple) and (fields := getattr(cls, "_fields", None)) is not None:
@@ -123,21 +123,13 @@ def _from_special_tag(tag: str, content: Any) -> Any:
         case "defaultdict", [factory, items]:
             return defaultdict(_DEFAULT_FACTORIES[factory], _remove_tags(items))
         case "enum", [str(module), str(name), value]:
-            cls = _find_class(module, name)
+            cls = find_class(module, name)
             if issubclass(cls, Enum):
                 return cls(_remove_tags(value))
         case "namedtuple", [str(module), str(name), fields, items]:
-            cls = _find_class(module, name)
+            cls = find_class(module, name)
             if issubclass(cls, tuple) and getattr(cls, "_fields", None) == tuple(fields):
                 return tuple.__new__(cls, _remove_tags(items))
         case _:
             pass
     raise ValueError(f"unknown type tag or class: {tag}")
-
-
-def _find_class(module: str, qualified_name: str) -> Any:
-    """Return a class of a module that is already imported, or None."""
-    holder: Any = sys.modules.get(module)
-    for name in qualified_name.split("."):
-        holder = getattr(holder, "__dict__", {}).get(name)  # Bypass lazy module attributes.
-    return holder if isinstance(holder, type) else None

@@ -7,7 +7,8 @@ That would change the output of `model_dump(exclude_unset=True)`.
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from mesi_cache.memoize.arguments import SCALARS, field_names
+from mesi_cache.memoize.arguments import SCALARS
+from mesi_cache.memoize.fields import field_names
 
 
 def list_unset_fields(result: Any) -> list[list[str]]:

@@ -1,7 +1,8 @@
 """Data directories with binary values, long keys and memoized results still open.
 
 Each fixture holds a single node that was killed. The node in `value_forms.tar.xz` had stored
-`VALUES`, and the one in `memoized_results.tar.xz` had memoized `RESULTS` and a `City`.
+`VALUES`. The one in `typed_results.tar.xz` had memoized `RESULTS` and a `City`, and so had the one
+in `memoized_results.tar.xz`, without the hashes of their types.
 """
 
 import shutil
@@ -41,8 +42,22 @@ async def test_binary_values_and_long_keys_are_recovered(tmp_path: Path) -> None
         assert await client.get_many(VALUES) == VALUES
 
 
-async def test_memoized_results_are_recovered(tmp_path: Path) -> None:
+async def test_results_without_a_type_hash_are_kept_until_they_are_replaced(tmp_path: Path) -> None:
     shutil.unpack_archive(FIXTURES / "memoized_results.tar.xz", tmp_path)
+    async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
+
+        @client.memoize(prefix="result")
+        async def load(name: str):
+            return "new"
+
+        assert (await client.get(load.key("plain")))["value"] == RESULTS["plain"]
+        for name in RESULTS:
+            assert await client.get(load.key(name)) is not None
+            assert await load(name) == "new"
+
+
+async def test_memoized_results_are_recovered(tmp_path: Path) -> None:
+    shutil.unpack_archive(FIXTURES / "typed_results.tar.xz", tmp_path)
     async with single_node(tmp_path) as cluster, CacheClient(cluster.url(0, "")) as client:
 
         async def compute(name: str):

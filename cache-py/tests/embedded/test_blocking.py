@@ -27,11 +27,11 @@ def test_methods_are_memoized_per_instance(cache: CacheNode) -> None:
     class Shop:
         name: str
 
-        @cache.memoize
+        @cache.memoize(prefix="page")
         def page(self, number: int) -> str:
             return f"{self.name} {number}"
 
-        @cache.memoize(ttl=60)
+        @cache.memoize(ttl=60, prefix="kind")
         @classmethod
         def kind(cls, number: int) -> str:
             return f"{cls.__name__} {number}"
@@ -42,7 +42,7 @@ def test_methods_are_memoized_per_instance(cache: CacheNode) -> None:
 
 def test_closures_from_one_factory_have_separate_results(cache: CacheNode) -> None:
     def loader(table: str) -> object:
-        @cache.memoize()
+        @cache.memoize(prefix=f"load:{table}")
         def load(row: int) -> str:
             return f"{table} {row}"
 
@@ -74,7 +74,7 @@ def test_memoized_function_survives_pickling() -> None:
 def test_call_that_reenters_itself_returns(cache: CacheNode) -> None:
     seen: list[str] = []
 
-    @cache.memoize(ttl=60)
+    @cache.memoize(ttl=60, prefix="flag")
     def flag(name: str) -> str:
         seen.append(name)
         return flag(name) if len(seen) == 1 else "on"

@@ -94,7 +94,7 @@ async def test_result_computed_before_invalidation_is_not_cached(pair: list[Cach
 
 async def test_invalidated_computation_leaves_no_result(pair: list[CacheNode]) -> None:
     source = Source()
-    load = pair[0].memoize()(source.load)
+    load = pair[0].memoize(prefix="invalidated")(source.load)
     source.proceed.clear()
     earlier_call = asyncio.ensure_future(load("x"))
     await source.started.wait()
@@ -108,7 +108,7 @@ async def test_invalidated_computation_leaves_no_result(pair: list[CacheNode]) -
 async def test_none_is_cached(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = None
-    load = pair[0].memoize()(source.load)
+    load = pair[0].memoize(prefix="none")(source.load)
     assert [await load("x") for _ in range(3)] == [None] * 3
     assert source.calls == 1
 
@@ -116,7 +116,7 @@ async def test_none_is_cached(pair: list[CacheNode]) -> None:
 async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = LookupError("not found")
-    load = pair[0].memoize()(source.load)
+    load = pair[0].memoize(prefix="exception")(source.load)
     source.proceed.clear()
     calls = [asyncio.ensure_future(load("x")) for _ in range(5)]
     await source.started.wait()
@@ -130,7 +130,7 @@ async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]
 
 async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
     source = Source()
-    load = pair[0].memoize(ttl=0.2)(source.load)
+    load = pair[0].memoize(ttl=0.2, prefix="expiring")(source.load)
     assert await load("x") == "first"
     source.value = "second"
 
@@ -387,7 +387,7 @@ async def test_method_is_invalidated_per_instance(pair: list[CacheNode]) -> None
 async def test_unserializable_result_raises_type_error(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = object()
-    load = pair[0].memoize()(source.load)
+    load = pair[0].memoize(prefix="unserializable")(source.load)
     for _ in range(2):
         with pytest.raises(TypeError):
             await load("x")
@@ -401,7 +401,7 @@ async def test_oversized_result_is_returned_but_not_cached(
     monkeypatch.setattr("mesi_cache.memoize.computations.MAX_RESULT_BYTES", 1000)
     source = Source()
     source.value = "x" * 1000
-    load = pair[0].memoize(source.load)
+    load = pair[0].memoize(prefix="oversized")(source.load)
     assert [await load("x") for _ in range(2)] == [source.value] * 2
     assert source.calls == 2
     source.value = "small"

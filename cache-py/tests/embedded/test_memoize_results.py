@@ -14,6 +14,7 @@ import pytest
 from msgspec import UNSET
 
 from mesi_cache.memoize.results import ResultCodec
+from mesi_cache.memoize.type_hash import hash_type
 from mesi_cache.serializers import PickleSerializer
 
 
@@ -51,12 +52,16 @@ class Event:
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
-def round_trip(result: Any, annotation: Any = Any, explicit_type: Any = Any) -> Any:
+def create_codec(annotation: Any = Any, explicit_type: Any = Any, serializer: Any = None) -> Any:
     def function() -> None:
         """Never called."""
 
     function.__annotations__["return"] = annotation
-    codec = ResultCodec(function, explicit_type, None)
+    return ResultCodec(function, explicit_type, serializer)
+
+
+def round_trip(result: Any, annotation: Any = Any, explicit_type: Any = Any) -> Any:
+    codec = create_codec(annotation, explicit_type)
     return codec.decode(codec.encode(result))
 
 
@@ -83,6 +88,7 @@ def test_types_and_values_are_preserved(result: Any, annotation: Any) -> None:
         (Dog("Rex"), Animal),
         (Price(1), Price),
         (Event(dt.datetime(2026, 3, 28, tzinfo=BERLIN)), Event),
+        (dt.datetime(2026, 1, 2, tzinfo=dt.timezone(dt.timedelta(hours=7), "WIB")), dt.datetime),
         (namedtuple("Row", "day")(dt.date(2026, 1, 2)), list),  # Django creates such classes.
     ],
 )
@@ -104,7 +110,60 @@ def test_result_that_would_change_raises(result: Any, annotation: Any) -> None:
     ],
 )
 def test_invalid_stored_result_is_a_miss(text: bytes) -> None:
-    assert ResultCodec(round_trip, Any, None).decode(text) is UNSET
+    text = text.replace(b"{", b'{"type_hash":"%s",' % hash_type(Any).encode(), 1)
+    assert create_codec().decode(text) is UNSET
+
+
+@dataclasses.dataclass
+class Report:
+    title: str
+    meta: dict[str, Any]
+
+
+def test_error_names_the_item_that_would_change() -> None:
+    with pytest.raises(TypeError, match=r"result\[0\]\.meta\['span'\], a tuple, would change"):
+        round_trip([Report("x", {"span": (1, 2)})], list[Report])
+
+
+def define(source: str) -> Any:
+    """Return the type `Result` of one release of a program."""
+    module: dict[str, Any] = {"__name__": "builtins"}
+    imports = "import dataclasses, enum, typing, attrs, msgspec, pydantic\n"
+    exec(imports + source.replace("; ", "\n"), module)  # noqa: S102 - trusted
+    return module["Result"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("template", "before", "after"),
+    [
+        ("Result = {}", "list", "set[int]"),
+        ("Result = list[{}]", "int", "float"),
+        ("Result = typing.Literal[{}]", "1", "2"),
+        ("type Result = list[Result] | {}", "int", "str"),
+        ("@dataclasses.dataclass; class Result: {}: int = 0", "net", "amount"),
+        ("@attrs.define; class Result: net: {}", "int", "float"),
+        ("class Result(typing.NamedTuple): {}: int", "net", "amount"),
+        ("class Result(typing.TypedDict): {}: int", "net", "amount"),
+        ("class Result(enum.IntEnum): A, B = {}", "1, 2", "2, 1"),
+        ("class Result(msgspec.Struct, rename={}): net_price: int = 0", "None", "'camel'"),
+        ("class Result(pydantic.BaseModel): net: int = pydantic.Field(0, {})", "", "alias='n'"),
+        ("class Item(pydantic.BaseModel): {}: int = 0; Result = dict[str, Item | None]", "a", "b"),
+        ("class Item: {}: int; class Base: item: Item; class Result(Base): next: Result", "a", "b"),
+        ("class Result: {}: Undefined", "a", "b"),
+    ],
+)
+def test_hash_changes_only_with_the_declared_type(template: str, before: str, after: str) -> None:
+    hashes = [hash_type(define(template.format(part))) for part in (before, before, after)]
+    assert hashes[0] == hashes[1] != hashes[2]
+
+
+@pytest.mark.parametrize("serializer", [None, PickleSerializer("secret")])
+def test_result_of_another_declared_type_is_a_miss(serializer: Any) -> None:
+    text = create_codec(list, serializer=serializer).encode([1])
+    assert create_codec(list, serializer=serializer).decode(text) == [1]
+    assert create_codec(set[int], serializer=serializer).decode(text) is UNSET
+    assert create_codec(explicit_type=set[int]).decode(text) is UNSET
 
 
 @pytest.mark.parametrize("result", [{1: "one"}, {"point": (1, 2)}, [Size.SMALL], Counter("a")])

@@ -58,5 +58,7 @@ async def test_asyncio_callers_survive_a_hung_run(
                 await asyncio.Event().wait()
             return 7
 
-        functions = [cache.memoize(rerun_after=0.5)(price) for cache in (node, client)]
+        functions = [
+            cache.memoize(prefix="price", rerun_after=0.5)(price) for cache in (node, client)
+        ]
         assert await asyncio.gather(*(function() for function in functions * 20)) == [7] * 40
