@@ -200,9 +200,9 @@ class CacheOperations(ABC):
         Args:
             key: The key to write.
             value: Bytes, a value that consists of JSON's own types, or any value that the
-                serializer accepts. Without a serializer, a type that would be read back as another,
-                such as a tuple or an enum, raises `TypeError`. Integers bypass the serializer, so
-                that `incr` works on them.
+                serializer accepts. A type that would be read back as another, such as a tuple in
+                JSON, raises `TypeError`. Integers bypass the serializer, so that `incr` works on
+                them.
             ttl: Seconds or a `timedelta` until the value expires, or None for no expiry.
             idempotency_key: Makes the write safe to retry. Repeating the call with the same key on
                 any node within an hour returns the same result and has no further effect.

@@ -116,10 +116,48 @@ def _derive_key(secret: str | bytes) -> bytes:
     return hmac.digest(secret_bytes, _SIGNING_CONTEXT, "sha256")
 
 
-def serialize(serializer: Serializer, value: Any) -> bytes:
-    """Return the bytes that `serializer` produces for `value`."""
+def serialize(serializer: Serializer, value: Any, name: str) -> bytes:
+    """Return the bytes that `serializer` produces for `value`, which errors call `name`.
+
+    Raises:
+        TypeError: The serializer does not restore the value's types.
+    """
     data = serializer.dumps(value)
-    return data.encode() if isinstance(data, str) else data
+    data = data.encode() if isinstance(data, str) else data
+    # A class defines its own pickled form. Django's lazy strings, for example, may evaluate.
+    if isinstance(serializer, PickleSerializer):
+        return data
+    if not _have_same_types(restore(serializer, data, name), value):
+        raise TypeError(
+            f"{name}: the serializer cannot restore its types: use only types that the serializer "
+            "preserves, or use PickleSerializer(secret)"
+        )
+    return data
+
+
+def restore(serializer: Serializer, data: bytes, name: str) -> Any:
+    """Load a value that has just been serialized, or raise `TypeError`."""
+    try:
+        return serializer.loads(data)
+    except Exception as e:  # Each serializer has its own exceptions.
+        raise TypeError(f"{name}: the serializer cannot restore it: {e!r}") from e
+
+
+def _have_same_types(copy: Any, original: Any) -> bool:
+    """Return whether `copy` has the types of `original`, including those of a container's items."""
+    if type(copy) is not type(original):
+        return False
+    if isinstance(original, dict):  # A serializer may sort the keys.
+        return len(copy) == len(original) and all(
+            key in copy and _have_same_types(copy[key], item)
+            for key, item in original.items()
+            if isinstance(key, str | int | bytes | None)
+        )
+    if isinstance(original, list | tuple):
+        return len(copy) == len(original) and all(
+            map(_have_same_types, copy, original, strict=True)
+        )
+    return True
 
 
 class ValueCodec:
@@ -147,7 +185,7 @@ class ValueCodec:
         if self.serializer is not None:
             if type(value) is int and abs(value) <= MAX_INTEGER:
                 return b"%d" % value
-            return wrap_bytes(serialize(self.serializer, value))
+            return wrap_bytes(serialize(self.serializer, value, "value"))
         if isinstance(value, bytes | bytearray | memoryview):
             if type(value) is not bytes:
                 raise TypeError("value: it would be read back as bytes: convert it with bytes()")

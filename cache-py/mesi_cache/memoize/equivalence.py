@@ -23,25 +23,6 @@ class Difference(NamedTuple):
     original_type: type
 
 
-def have_same_types(copy: Any, original: Any) -> bool:
-    """Return whether `copy` has the types of `original`, including those of a container's items.
-
-    Unlike `find_difference`, this accepts copies of objects that cannot be compared.
-    """
-    if type(copy) is not type(original):
-        return False
-    if isinstance(original, dict):
-        # A serializer may sort the keys.
-        return len(copy) == len(original) and all(
-            key in copy and have_same_types(copy[key], item)
-            for key, item in original.items()
-            if type(key) in _SIMPLE_TYPES
-        )
-    if isinstance(original, list | tuple):
-        return len(copy) == len(original) and all(map(have_same_types, copy, original, strict=True))
-    return True
-
-
 def find_difference(copy: Any, original: Any) -> Difference | None:
     """Return None if `copy` has the same types and values as `original`, recursively."""
     cls: Any = type(original)

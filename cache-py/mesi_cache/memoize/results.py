@@ -23,12 +23,12 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from mesi_cache.core.stored_form import MAX_DIGITS
-from mesi_cache.memoize.equivalence import Difference, find_difference, have_same_types
+from mesi_cache.memoize.equivalence import Difference, find_difference
 from mesi_cache.memoize.fields import resolve_annotations
 from mesi_cache.memoize.type_hash import hash_type
 from mesi_cache.memoize.type_tags import add_tags, remove_tags
 from mesi_cache.memoize.unset_fields import list_unset_fields, restore_unset_fields
-from mesi_cache.serializers import PickleSerializer, Serializer, serialize
+from mesi_cache.serializers import PickleSerializer, Serializer, restore, serialize
 from mesi_cache.vendor.nodekit.formats.json_codec import is_exact_copy
 
 log = logging.getLogger(__name__)
@@ -170,18 +170,10 @@ class ResultCodec:
 
     def _serialize(self, serializer: Serializer, result: Any) -> bytes:
         """Return the stored form of `result`, or raise TypeError if `serializer` changes it."""
-        data = serialize(serializer, result)
-        failure = f"memoize: the serializer cannot restore the result of {self._name}"
-        try:
-            copy = serializer.loads(data)
-        except Exception as e:  # Each serializer has its own exceptions.
-            raise TypeError(f"{failure}: {e!r}") from e
-        # A class defines its own pickled form. Django's lazy strings, for example, may evaluate.
-        if not isinstance(serializer, PickleSerializer) and not have_same_types(copy, result):
-            raise TypeError(
-                f"{failure} with its original types: return only types that the serializer "
-                "preserves, or use PickleSerializer(secret)"
-            )
+        name = f"memoize: {self._name}: result"
+        data = serialize(serializer, result, name)
+        if isinstance(serializer, PickleSerializer):  # Otherwise, every call would be a miss.
+            restore(serializer, data, name)
         return self._encode(StoredResult(serialized=data))
 
     def _candidate_forms(self, result: Any) -> Iterator[StoredResult[Any]]:

@@ -163,6 +163,15 @@ def test_unsigned_pickle_is_refused() -> None:
     CacheClient(serializer=json)
 
 
+@pytest.mark.parametrize("value", [{"point": (1, 2)}, {1: "one"}])
+async def test_value_that_the_serializer_would_change_is_refused(pair: Pair, value: Any) -> None:
+    cache = await pair.open(serializer=json)
+    await cache.set("k", {"point": [1, 2]})
+    with pytest.raises(TypeError, match="cannot restore its types"):
+        await cache.set("k", value)
+    assert await cache.get("k") == {"point": [1, 2]}
+
+
 async def test_memoize(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     cache = await pair.open(serializer=SECRET)
