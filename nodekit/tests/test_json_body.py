@@ -37,12 +37,15 @@ def test_repeated_byte_order_marks_are_removed() -> None:
 
 
 def test_declared_charset_is_used() -> None:
-    for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8", None):
-        body = json_body.transcode_to_utf8(BODY.encode(charset or "utf-8"), charset)
-        assert json_body.decode(body, decoder).key == "café"
+    for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8"):
+        for parameters in (f"; charset={charset}", f';v=1;Charset="{charset}"; w=2'):
+            headers = {"Content-Type": f"application/json{parameters}"}
+            body = json_body.transcode_to_utf8(BODY.encode(charset), headers)
+            assert json_body.decode(body, decoder).key == "café"
+    assert json_body.transcode_to_utf8(BODY.encode(), {}) == BODY.encode()
     for charset in ("klingon", "ascii", "rot13"):
         with pytest.raises(ApiError, match="Invalid JSON"):
-            json_body.transcode_to_utf8(BODY.encode(), charset)
+            json_body.transcode_to_utf8(BODY.encode(), {"Content-Type": f"a/b; charset={charset}"})
 
 
 @pytest.mark.parametrize(

@@ -164,7 +164,9 @@ def _binary_routes(handlers: Handlers) -> tuple[Route, ...]:
             handlers.write_bytes,
             "Write a binary value",
             "write",
-            description="Stores the request body as a binary value, whatever its content type.",
+            description="Stores the bytes of the request body unchanged, whatever their content "
+            "type and charset.",
+            body_is_raw=True,
             query=schemas.WriteBytesQuery,
             headers=_IDEMPOTENT,
             response_types=(responses.VersionResponse,),

@@ -268,6 +268,27 @@ async def test_oversized_value_at_origin_can_be_replaced(
                 await cache.clear()
 
 
+async def test_only_json_is_converted_from_its_charset(tmp_path: Path) -> None:
+    async with nodes(1, tmp_path) as (node,), aiohttp.ClientSession(node.url) as http:
+        for content_type, content in (
+            ("text/csv; charset=windows-1252", b"caf\xe9;5\x80"),
+            ("text/plain; charset=utf-16", b"\xff\xfeh\x00i\x00"),
+            ("image/png; charset=binary", b"\x89PNG"),
+            ("application/json; charset=iso-8859-1", b'"caf\xe9"'),
+            ("application/json; charset=utf-8", b"\xef\xbb\xbf\xff"),  # The fast path.
+        ):
+            headers = {"Content-Type": content_type}
+            async with http.put("/bytes?key=f", data=content, headers=headers) as response:
+                assert response.status == 200
+            async with http.get("/bytes?key=f", headers=headers) as response:
+                assert await response.read() == content
+        for charset in ("iso-8859-1", "utf-16"):
+            body = f'{{"key":"{charset}","value":"café"}}'.encode(charset)
+            headers = {"Content-Type": f"application/json; charset={charset}"}
+            async with http.post("/write", data=body, headers=headers):
+                assert await node.get(charset) == "café"
+
+
 async def test_http_routes(tmp_path: Path) -> None:
     long_key = "k" * 1000
     async with nodes(1, tmp_path) as (node,), aiohttp.ClientSession(node.url) as http:

@@ -20,6 +20,7 @@ from message_queue.sqs.sns import actions as sns_actions
 from message_queue.sqs.sns.protocol import API_VERSION, SnsRequest
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.json_body import transcode_to_utf8
 from message_queue.vendor.nodekit.http.request import Request
 
 _TARGET_PREFIX: Final = "AmazonSQS."
@@ -60,7 +61,7 @@ class Dispatcher:
             action, decoder = entry
             if self._tokens is not None:
                 request.token = signatures.authorize(self._tokens, http_request, action.permission)
-            pending = self._run(action, request, _decode_params(decoder, http_request.body))
+            pending = self._run(action, request, _decode_params(decoder, http_request))
         except SqsError as error:
             request.reject(error)
             return None
@@ -147,9 +148,11 @@ async def _await_action(request: SqsRequest, pending: PendingAction) -> None:
         request.reject(error)
 
 
-def _decode_params(decoder: msgspec.json.Decoder[msgspec.Struct], body: bytes) -> msgspec.Struct:
+def _decode_params(
+    decoder: msgspec.json.Decoder[msgspec.Struct], request: Request
+) -> msgspec.Struct:
     try:
-        return decoder.decode(body or b"{}")
+        return decoder.decode(transcode_to_utf8(request.body, request.headers) or b"{}")
     except msgspec.ValidationError as error:
         raise validation_error(error) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -63,6 +63,7 @@ class SqsApi(Api):
                 dispatcher.handle,
                 "Call an Amazon SQS or SNS action",
                 None,
+                body_is_raw=True,  # It can be a form, and the signature covers its bytes.
                 is_safe=False,
                 max_body_bytes=limit,
             )
