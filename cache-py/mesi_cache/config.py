@@ -8,12 +8,11 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import get_args
-from urllib.parse import parse_qsl, urlsplit
 
 from mesi_cache.core.cache.slots import Policy
+from mesi_cache.store_url import check_store_url
 from mesi_cache.vendor.nodekit.config import settings
 from mesi_cache.vendor.nodekit.config.access import Access, choose_access
 from mesi_cache.vendor.nodekit.config.address_settings import (
@@ -60,7 +59,7 @@ def _parse_store(text: str) -> str:
     if text in ("", "memory"):
         return text
     if text.startswith(_ORIGIN_SCHEMES):
-        _check_store_url(text)
+        check_store_url(text)
         return text
     path = os.path.expanduser(text.removeprefix("sqlite:"))
     if not text.startswith("sqlite:") or not path:
@@ -68,26 +67,6 @@ def _parse_store(text: str) -> str:
     if not Path(path).parent.is_dir():
         raise ValueError(f"no such directory: {Path(path).parent}")
     return f"sqlite:{path}"
-
-
-def _check_store_url(store: str) -> None:
-    parts = urlsplit(store)
-    try:
-        port = parts.port
-    except ValueError:
-        port = 0  # Not a valid port number, so the check below rejects the URL.
-    if not parts.hostname or port == 0 or parts.fragment:
-        raise ValueError(f"expected {parts.scheme}://host, optionally with a port and a path")
-    if parts.scheme in ("redis", "rediss"):
-        if find_spec("redis") is None:
-            raise ValueError("Redis requires redis-py: pip install redis")
-        names = {name for name, _ in parse_qsl(parts.query, keep_blank_values=True)}
-        if names - {"prefix"}:
-            raise ValueError("a Redis URL accepts only the option ?prefix=")
-        if parts.path.strip("/") and not parts.path.strip("/").isdigit():
-            raise ValueError("expected redis://host:port/NUMBER")
-    elif parts.query or parts.username is not None:
-        raise ValueError("an origin's URL must not contain a query or a user name")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +107,8 @@ class Config(settings.NodeConfig):
     store: str = setting(
         _parse_store,
         "Backing store: sqlite:PATH, memory (lost on restart), redis://HOST:PORT/DB, or the "
-        "URL of an HTTP origin.",
+        "URL of an HTTP origin. A rediss:// or https:// URL accepts the options ssl_ca_certs, "
+        "ssl_certfile and ssl_keyfile, as in ?ssl_ca_certs=ca.pem.",
         default="",
         default_text="SQLite in --data_dir",
     )
@@ -231,6 +211,11 @@ class Config(settings.NodeConfig):
     def has_origin(self) -> bool:
         """Whether the values are stored in Redis or at an HTTP origin."""
         return self.store.startswith(_ORIGIN_SCHEMES)
+
+    @property
+    def has_http_origin(self) -> bool:
+        """Whether the values are stored at an HTTP origin, where each key is a URL path."""
+        return self.store.startswith(("http://", "https://"))
 
     @property
     def is_durable(self) -> bool:

@@ -109,6 +109,10 @@ class ValueTooLarge(CacheError, ValueError):
     """
 
 
+class UnsafeKeyError(ValueError):
+    """The backing store is an HTTP origin, where the key would not have a resource of its own."""
+
+
 class ListingUnsupportedError(CacheError):
     """`clear` failed because the backing store is an HTTP origin, which cannot list its keys."""
 

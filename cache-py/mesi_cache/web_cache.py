@@ -10,17 +10,19 @@ import re
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Any
+from functools import partial, wraps
+from typing import Any, Concatenate
 
 from mesi_cache.blocking.shared_caches import get_client, get_node
 from mesi_cache.client.http_client import DEFAULT_TIMEOUT_S
 from mesi_cache.core.step import Unavailable
+from mesi_cache.core.stored_form import is_safe_path, shorten_key
 from mesi_cache.errors import (
     CacheUnavailable,
     Entry,
     NotAnInteger,
     UnreadableValue,
+    UnsafeKeyError,
     ValueTooLarge,
     VersionMismatch,
 )
@@ -43,6 +45,27 @@ MAX_UNREADABLE_KEYS = 1_000
 _ABSENT = object()
 # The frameworks allow NUL and lone surrogates in keys. U+FFFF starts their escape sequences.
 _ESCAPED_CHARACTERS = re.compile("[\x00\ud800-\udfff\uffff]")
+_PATH_CHARACTERS = re.compile(r"[/\\.;]")  # Any key is safe as a path without these.
+
+
+def _retries_unsafe_keys[**P, T](
+    method: Callable[Concatenate[WebCache, P], T],
+) -> Callable[Concatenate[WebCache, P], T]:
+    """Repeat a call with escaped keys if the cluster rejects one as unsafe for its HTTP origin.
+
+    The frameworks generate such keys themselves, as in Flask's `view//products/`. Escaping them for
+    every store would hide the values that are already stored.
+    """
+
+    @wraps(method)
+    def call(self: WebCache, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return method(self, *args, **kwargs)
+        except UnsafeKeyError:  # The call has changed nothing.
+            self._has_http_origin = True
+        return method(self, *args, **kwargs)
+
+    return call
 
 
 class WebCache:
@@ -101,13 +124,17 @@ class WebCache:
         self._timeout_s = to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout")
         # Cache key -> the version of the unreadable value that was last reported as a miss.
         self._unreadable_versions: dict[str, int] = {}
+        self._has_http_origin = False  # True once the cluster has rejected an unsafe key.
 
     def _to_cache_key(self, key: str) -> str:
         cache_key = f"{self._namespace}{key}"
-        if cache_key.isascii() and "\x00" not in cache_key:
-            return cache_key
-        return _ESCAPED_CHARACTERS.sub(lambda match: f"\uffff{ord(match[0]):04x}", cache_key)
+        if not cache_key.isascii() or "\x00" in cache_key:
+            cache_key = _ESCAPED_CHARACTERS.sub(_escape, cache_key)
+        if self._has_http_origin and not is_safe_path(shorten_key(cache_key)):
+            cache_key = _PATH_CHARACTERS.sub(_escape, cache_key)
+        return cache_key
 
+    @_retries_unsafe_keys
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent or cannot be decoded."""
         cache_key = self._to_cache_key(key)
@@ -137,13 +164,15 @@ class WebCache:
         """Return whether `get` would find a value."""
         return self.get(key, _ABSENT) is not _ABSENT
 
+    @_retries_unsafe_keys
     def ttl(self, key: str) -> float | None:
         """Return the seconds until `key` expires, None if it does not, or 0 if `get` would miss."""
         cache_key = self._to_cache_key(key)
         entry = self._attempt(cache_key, lambda: self._read_entry(cache_key), None)
         return 0 if entry is None else entry.ttl
 
-    def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
+    @_retries_unsafe_keys
+    def get_many(self, keys: Collection[str]) -> dict[str, Any]:
         """Return the values of those `keys` that `get` would find."""
         by_cache_key = {self._to_cache_key(key): key for key in keys}
         try:
@@ -153,6 +182,7 @@ class WebCache:
             return {key: value for key, value in found.items() if value is not _ABSENT}
         return {by_cache_key[cache_key]: value for cache_key, value in values.items()}
 
+    @_retries_unsafe_keys
     def set(self, key: str, value: Any, ttl: float | None) -> bool:
         """Write a value, and return whether that succeeded.
 
@@ -174,6 +204,7 @@ class WebCache:
 
         return self._attempt(cache_key, write, False, is_write=True, is_delete=_has_expired(ttl))
 
+    @_retries_unsafe_keys
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Write a value if the key is absent, and return whether it was written.
 
@@ -208,6 +239,7 @@ class WebCache:
         self.add(key, value, ttl)
         return self.get(key, value)  # Another caller may have added a value first.
 
+    @_retries_unsafe_keys
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> list[str]:
         """Write several values, and return the keys whose write may have failed."""
         by_cache_key = {self._to_cache_key(key): key for key in values}
@@ -231,6 +263,7 @@ class WebCache:
         )
         return [key for key in values if key not in written_keys]
 
+    @_retries_unsafe_keys
     def touch(self, key: str, ttl: float | None) -> bool:
         """Replace the expiry time of `key`, and return whether the key existed."""
         if _has_expired(ttl):
@@ -240,6 +273,7 @@ class WebCache:
             cache_key, lambda: self.cache.touch(cache_key, _limit(ttl)), False, is_write=True
         )
 
+    @_retries_unsafe_keys
     def increment(self, key: str, delta: Any) -> Any:
         """Atomically add to a number. An absent key counts as 0, and is created with no expiry."""
         cache_key = self._to_cache_key(key)
@@ -258,6 +292,7 @@ class WebCache:
                 f"cannot add to the value of {redact_long_key(cache_key)!r}: {error}"
             ) from error
 
+    @_retries_unsafe_keys
     def increment_existing(self, key: str, delta: Any) -> Any:
         """Atomically add to a number and keep its expiry time. Raise KeyError if it is absent."""
         cache_key = self._to_cache_key(key)
@@ -297,12 +332,14 @@ class WebCache:
             entry = self._read_entry(cache_key)
         return entry
 
+    @_retries_unsafe_keys
     def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
         cache_key = self._to_cache_key(key)
         return self._attempt(cache_key, lambda: self.cache.delete(cache_key), False, is_delete=True)
 
-    def delete_many(self, keys: Iterable[str]) -> list[str]:
+    @_retries_unsafe_keys
+    def delete_many(self, keys: Collection[str]) -> list[str]:
         """Delete several keys, and return those that are now known to be absent."""
         by_cache_key = {self._to_cache_key(key): key for key in keys}
 
@@ -312,6 +349,7 @@ class WebCache:
 
         return self._attempt_many(by_cache_key, delete, [], is_delete=True)
 
+    @_retries_unsafe_keys
     def rename(self, key: str, new_key: str, ttl: float | None) -> bool:
         """Move a value. Return False in an ignored outage, and raise KeyError if it is absent."""
         cache_key = self._to_cache_key(key)
@@ -398,6 +436,10 @@ def _create_serializer(
     if not secret:
         raise ValueError("cached values are signed with SECRET_KEY: set it, or pass a serializer")
     return PickleSerializer(secret, fallback_secrets=earlier_secrets)
+
+
+def _escape(character: re.Match[str]) -> str:
+    return f"\uffff{ord(character[0]):04x}"
 
 
 def _has_expired(ttl: float | None) -> bool:

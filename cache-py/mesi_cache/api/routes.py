@@ -27,6 +27,8 @@ from mesi_cache.core.step import Found, Response, Unavailable
 from mesi_cache.core.stored_form import (
     MAX_PREFIX_BYTES,
     UNREADABLE,
+    UNSAFE_KEY_REASON,
+    is_safe_path,
     shorten_key,
     unwrap_bytes,
     wrap_bytes,
@@ -67,6 +69,7 @@ class Handlers:
         metrics: Receives request latencies.
         scheme: "http" or "https", used to complete member addresses.
         secret: The cluster secret, which is required for membership changes.
+        has_http_origin: Whether the store accepts only keys that are safe as URL paths.
         offload_parsing: Whether a child process may parse large bodies. Embedded nodes disable it.
         log_level: The level at which reads and writes of single keys are logged.
     """
@@ -78,21 +81,41 @@ class Handlers:
         scheme: str,
         secret: ClusterSecret | None,
         *,
+        has_http_origin: bool = False,
         offload_parsing: bool = False,
         log_level: int = logging.INFO,
     ) -> None:
         self._log = PacedLog(logging.getLogger(__name__), log_level)
+        self._has_http_origin = has_http_origin
         self._offload_parsing = offload_parsing
         self._service = service
         self._metrics = metrics
         self._scheme = scheme
         self._secret = secret
 
+    def _to_stored_key(self, key: str, field: str = "key") -> str:
+        """Return the stored form of a key, or raise a 400 `ApiError` if the store rejects it."""
+        stored_key = shorten_key(key)
+        if self._has_http_origin and not is_safe_path(stored_key):
+            raise ApiError(400, "Unsafe key", field=field, detail=UNSAFE_KEY_REASON)
+        return stored_key
+
+    def _to_stored_keys(self, keys: Sequence[str]) -> list[str]:
+        return [self._to_stored_key(key, f"keys[{i}]") for i, key in enumerate(keys)]
+
+    def _parse_read_target(self, target: str) -> tuple[str, str]:
+        """Return the key in the target of a GET request, and its stored form."""
+        if simple_read := _SIMPLE_READ.fullmatch(target):  # It needs no decoding or size check.
+            key = simple_read[1]
+        else:
+            key = check_key(convert_query(parse_query(target), schemas.KeyQuery).key)
+        return key, self._to_stored_key(key)
+
     # --- Single keys ---
 
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
-        key, stored_key = _parse_read_target(request.target)
+        key, stored_key = self._parse_read_target(request.target)
         hit = self._service.lookup(stored_key)
         if hit is not None:
             request.respond(self._encode_response(key, None, hit))
@@ -106,7 +129,7 @@ class Handlers:
     def prepare_read(self, target: str) -> PreparedRead | None:
         """Return a function that serves hits for repetitions of one `GET /read` request."""
         try:
-            key, stored_key = _parse_read_target(target)
+            key, stored_key = self._parse_read_target(target)
         except ApiError:
             return None
         return partial(self._encode_hit, key, stored_key)
@@ -162,7 +185,7 @@ class Handlers:
             return self._apply_write(request, key, operation, idempotency_key)
         write_id = queried_write_id(request.target)
         writer = _ResponseWriter(request, key, operation, self._metrics, self._encode_response)
-        self._service.begin(shorten_key(key), operation, writer, write_id)
+        self._service.begin(self._to_stored_key(key), operation, writer, write_id)
         return None
 
     async def _handle_large_write(
@@ -179,7 +202,7 @@ class Handlers:
             detail = "Send either write_id or an Idempotency-Key"
             raise ApiError(400, "Invalid field", field="write_id", detail=detail)
         response = await self._service.change(
-            shorten_key(key), operation, idempotency_key, write_id
+            self._to_stored_key(key), operation, idempotency_key, write_id
         )
         request.respond(self._encode_response(key, operation, response))
 
@@ -189,7 +212,9 @@ class Handlers:
         body = decode_json(request.body, _touch_decoder)
         key = check_key(body.key)
         write_id = queried_write_id(request.target)
-        response = await compound.touch(self._service, shorten_key(key), body.ttl_ms, write_id)
+        response = await compound.touch(
+            self._service, self._to_stored_key(key), body.ttl_ms, write_id
+        )
         if isinstance(response, Unavailable):
             raise unavailable(response, key)
         if response.outcome.status == "absent":
@@ -202,7 +227,7 @@ class Handlers:
 
     async def read_bytes(self, request: Request) -> None:
         """Handle `GET /bytes`."""
-        key, stored_key = _parse_read_target(request.target)
+        key, stored_key = self._parse_read_target(request.target)
         response = self._service.lookup(stored_key) or await self._service.read(stored_key)
         response_body(key, None, response)  # Raises the same errors as `GET /read`.
         content = unwrap_bytes(response.value) if isinstance(response, Found) else None
@@ -215,7 +240,7 @@ class Handlers:
         query = convert_query(request.query(), schemas.WriteBytesQuery)
         key, operation = check_key(query.key), Write(wrap_bytes(request.body), query.ttl_ms or 0)
         idempotency_key = schemas.idempotency_key(request.headers)
-        response = await self._service.change(shorten_key(key), operation, idempotency_key)
+        response = await self._service.change(self._to_stored_key(key), operation, idempotency_key)
         written = cast("responses.WriteResponse", response_body(key, operation, response))
         request.respond(msgspec.json.encode(responses.VersionResponse("ok", key, written.version)))
 
@@ -224,12 +249,13 @@ class Handlers:
     async def mread(self, request: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
         keys = _decode_keys(request.body)
+        stored_keys = self._to_stored_keys(keys)
         results: list[object] = []
         size, chunk_size = 0, FIRST_READ_CHUNK
         while len(results) < len(keys) and size < MAX_READ_BYTES:
-            chunk = keys[len(results) : len(results) + chunk_size]
-            reads = await self._service.read_many([shorten_key(key) for key in chunk])
-            for key, response in zip(chunk, reads, strict=True):
+            chunk = slice(len(results), len(results) + chunk_size)
+            reads = await self._service.read_many(stored_keys[chunk])
+            for key, response in zip(keys[chunk], reads, strict=True):
                 if size < MAX_READ_BYTES:
                     results.append(batch_item(key, None, response))
                     size += len(response.value) if isinstance(response, Found) else 0
@@ -248,16 +274,23 @@ class Handlers:
             if self._offload_parsing
             else decode(request.body)
         )
-        await self._apply_batch(request, changes)
+        await self._apply_batch(request, changes, "items")
 
     async def mdelete(self, request: Request) -> None:
         """Handle `POST /mdelete`."""
         _reject_idempotency_key(request)
-        await self._apply_batch(request, [(key, Delete()) for key in _decode_keys(request.body)])
+        await self._apply_batch(
+            request, [(key, Delete()) for key in _decode_keys(request.body)], "keys"
+        )
 
-    async def _apply_batch(self, request: Request, changes: Sequence[schemas.KeyOperation]) -> None:
+    async def _apply_batch(
+        self, request: Request, changes: Sequence[schemas.KeyOperation], field: str
+    ) -> None:
         writes = await self._service.change_many(
-            [(shorten_key(key), operation) for key, operation in changes],
+            [
+                (self._to_stored_key(key, f"{field}[{i}]"), operation)
+                for i, (key, operation) in enumerate(changes)
+            ],
             schemas.item_write_ids(queried_write_id(request.target), len(changes)),
         )
         results = [
@@ -271,7 +304,7 @@ class Handlers:
         body = decode_json(request.body, _cancel_decoder)
         keys = _check_keys(body.keys)
         write_ids = schemas.item_write_ids(schemas.parse_write_id(body.write_id), len(keys))
-        cancels = await self._service.cancel_writes([shorten_key(key) for key in keys], write_ids)
+        cancels = await self._service.cancel_writes(self._to_stored_keys(keys), write_ids)
         if cancels is None:
             raise ApiError(409, "Cannot cancel writes", detail="The cluster keeps no backups")
         results = []
@@ -312,7 +345,7 @@ class Handlers:
 
     async def directory(self, request: Request) -> None:
         """Handle `GET /directory`."""
-        key, stored_key = _parse_read_target(request.target)
+        key, stored_key = self._parse_read_target(request.target)
         entry = await self._service.directory(stored_key)
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
@@ -382,15 +415,6 @@ def check_secret(request: Request, secret: ClusterSecret | None) -> None:
     """Raise a 403 `ApiError` unless the request carries the cluster secret."""
     if secret is not None and not secret.matches_headers(request.headers):
         raise ApiError(403, "Cluster secret required", header=SECRET_HEADER)
-
-
-def _parse_read_target(target: str) -> tuple[str, str]:
-    """Return the key in the target of a GET request, and its stored form."""
-    # A short key of safe characters needs no decoding or validation.
-    if simple_read := _SIMPLE_READ.fullmatch(target):
-        return simple_read[1], simple_read[1]
-    key = check_key(convert_query(parse_query(target), schemas.KeyQuery).key)
-    return key, shorten_key(key)
 
 
 def _decode_keys(body: bytes) -> list[str]:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import release_session, take_session
+from mesi_cache.core.stored_form import is_safe_path
 from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.validation import MAX_BATCH
 from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
@@ -200,7 +201,12 @@ class Cluster:
     ) -> dict[str, Row]:
         """Send the JSON item of each key, in as many requests as needed. Return a row per key."""
         rows: dict[str, Row] = {}
-        for keys in _split_into_batches(items):
+        batches = list(_split_into_batches(items))
+        if len(batches) > 1:
+            # With an HTTP origin, a node rejects a whole batch for one unsafe key. Such a batch
+            # goes first, so that the call fails before it has changed anything.
+            batches.sort(key=lambda keys: all(map(is_safe_path, keys)))
+        for keys in batches:
             rows |= await self._send_one_batch(
                 route, {key: items[key] for key in keys}, fail_after_s
             )

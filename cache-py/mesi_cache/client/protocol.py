@@ -19,7 +19,13 @@ from mesi_cache.core.records import (
 )
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE
-from mesi_cache.errors import CacheError, ListingUnsupportedError, ValueTooLarge, WrongService
+from mesi_cache.errors import (
+    CacheError,
+    ListingUnsupportedError,
+    UnsafeKeyError,
+    ValueTooLarge,
+    WrongService,
+)
 from mesi_cache.validation import HEADER_SAFE_TEXT
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
 
@@ -28,6 +34,7 @@ NOT_FOUND = "Key not found"
 RESPONSE_FULL = "Answer is full"
 CANNOT_READ = "Value cannot be read"
 KEY_REUSED = "Idempotency-Key was used for another request"
+UNSAFE_KEY = "Unsafe key"
 APPLIED = "applied"  # The `status` of a write that was applied before it could be canceled.
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
@@ -126,6 +133,8 @@ def parse_response(request: Request, response: Response) -> Row:
     if (status == 409 and row.key) or row.error in (NOT_FOUND, KEY_REUSED):
         return row
     message = ": ".join(filter(None, (row.error, row.field, row.detail)))
+    if row.error == UNSAFE_KEY:  # A batch may have been split, so `field` would mislead.
+        raise UnsafeKeyError(f"key: {row.detail}")
     if status == 400:
         raise ValueError(message or f"{response.url} returned HTTP {status}")
     if status == 413:

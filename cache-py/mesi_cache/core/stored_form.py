@@ -25,6 +25,10 @@ MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 MARKER_START = b'{"$mesi_'  # The beginning of both binary values and placeholders.
 UNREADABLE = b'{"$mesi_unreadable":true}'
 UNREADABLE_REASON = "The value in the store is too large to read: overwrite or delete it"
+UNSAFE_KEY_REASON = (
+    "With an HTTP origin as the store, a key must not have an empty, '.' or '..' segment between "
+    "its slashes or backslashes: remove that segment, or use a hash of the key"
+)
 _BYTES_START, _BYTES_END = b'{"$mesi_bytes":"', b'"}'
 _BEGINNING_BYTES = 220
 _UNSAFE_SEGMENT = re.compile(r"(?:^|[/\\])\.{0,2}(?:[/\\;]|\Z)")

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from threading import get_ident
 from typing import Any
 
@@ -11,8 +11,9 @@ from mesi_cache.api import compound
 from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Found, Unavailable
+from mesi_cache.core.stored_form import UNSAFE_KEY_REASON, is_safe_path
 from mesi_cache.embedded.lifecycle import EmbeddedMember
-from mesi_cache.errors import CacheUnavailable, NotRunning, ValueTooLarge
+from mesi_cache.errors import CacheUnavailable, NotRunning, UnsafeKeyError, ValueTooLarge
 from mesi_cache.node import NodeDriver
 from mesi_cache.operations import CacheOperations, ClearProgress, ReadResponse, WriteResponse
 from mesi_cache.serializers import LocalValueCodec, Serializer
@@ -34,12 +35,16 @@ class MemberOperations(CacheOperations):
         super().__init__(serializer, miss_on_outage=miss_on_outage)
         self._member = member
 
-    async def _with_node[T](self, action: Callable[[NodeDriver], Awaitable[T]]) -> T:
-        """Run `action` on the node's event loop, once the node has an address."""
+    async def _with_node[T](
+        self, keys: Iterable[str], action: Callable[[NodeDriver], Awaitable[T]]
+    ) -> T:
+        """Run `action` for `keys` on the node's event loop, once the node has an address."""
+        if self._member.config.has_http_origin and not all(map(is_safe_path, keys)):
+            raise UnsafeKeyError(f"key: {UNSAFE_KEY_REASON}")
         node = self._member.node_if_ready()
         if node is None:
             if not self._member.is_current():
-                return await self._member.call(self._with_node, action)
+                return await self._member.call(self._with_node, (), action)
             node = await self._member.wait_for_node()
         return await action(node)
 
@@ -48,13 +53,13 @@ class MemberOperations(CacheOperations):
             return node.lookup(key) or await node.read(key)
 
         try:
-            return await self._with_node(read)
+            return await self._with_node([key], read)
         except CacheUnavailable as error:
             return self._as_response(error)
 
     async def _read_many(self, keys: Sequence[str]) -> Sequence[ReadResponse]:
         try:
-            return await self._with_node(lambda node: node.read_many(keys))
+            return await self._with_node(keys, lambda node: node.read_many(keys))
         except CacheUnavailable as error:
             return [self._as_response(error)] * len(keys)
 
@@ -67,22 +72,28 @@ class MemberOperations(CacheOperations):
     async def _write(
         self, key: str, operation: Operation, idempotency_key: str | None
     ) -> WriteResponse:
-        return await self._with_node(lambda node: node.change(key, operation, idempotency_key))
+        return await self._with_node(
+            [key], lambda node: node.change(key, operation, idempotency_key)
+        )
 
     async def _write_many(
         self, changes: Sequence[tuple[str, Operation]]
     ) -> Sequence[WriteResponse]:
-        return await self._with_node(lambda node: node.change_many(changes))
+        return await self._with_node(
+            (key for key, _ in changes), lambda node: node.change_many(changes)
+        )
 
     async def _touch(self, key: str, ttl_ms: int) -> WriteResponse:
-        return await self._with_node(lambda node: compound.touch(node, key, ttl_ms))
+        return await self._with_node([key], lambda node: compound.touch(node, key, ttl_ms))
 
     async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
         """Run one step of `clear`, and retry it while it fails without any effect."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + CLEAR_TIMEOUT_S
         while True:
-            progress = await self._with_node(lambda node: compound.clear_step(node, prefix, cursor))
+            progress = await self._with_node(
+                (), lambda node: compound.clear_step(node, prefix, cursor)
+            )
             may_retry = isinstance(progress, Unavailable) and progress.definite
             if not may_retry or loop.time() >= deadline_s:
                 return progress

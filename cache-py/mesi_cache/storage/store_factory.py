@@ -9,9 +9,10 @@ from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.origin.origin_address import namespace
 from mesi_cache.storage.origin.origin_store import OriginStore
-from mesi_cache.storage.origin.origins import HttpOrigin, Origin
+from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import MemoryStore, Store, TimeSource
+from mesi_cache.store_url import split_tls_files
 
 
 def database_path(config: Config) -> Path | None:
@@ -49,19 +50,17 @@ def open_store(
     path = database_path(config)
     if path is None:
         return MemoryStore(cluster_ms)
-    if config.store.startswith(("redis://", "rediss://")):
-        origin: Origin = RedisOrigin(config.store, config.max_body_bytes)
-    elif config.store.startswith(("http://", "https://")):
-        origin = HttpOrigin(config.store, config.max_body_bytes)
-    else:
+    if not config.has_origin:
         return SqliteStore(
             SqliteFile(path, me, "sqlite", cluster_ms=cluster_ms, on_commit=on_commit),
             reader,
             writer,
         )
-    name = config.store.rpartition("@")[2]  # Strip any password.
+    origin_class = HttpOrigin if config.has_http_origin else RedisOrigin
+    url, tls_files = split_tls_files(config.store)
+    name = url.rpartition("@")[2]  # Strip any password.
     return OriginStore(
-        origin,
+        origin_class(url, config.max_body_bytes, tls_files),
         SqliteFile(
             path,
             me,
@@ -73,5 +72,5 @@ def open_store(
         reader,
         writer,
         owner=me,
-        keeps_copies=config.fsync == "always" and isinstance(origin, RedisOrigin),
+        keeps_copies=config.fsync == "always" and origin_class is RedisOrigin,
     )

@@ -1,12 +1,14 @@
-"""Origins (external backing stores) for tests: an in-process HTTP server and a real Redis."""
+"""Origins (external backing stores) for tests: an in-process HTTP server, nginx and Redis."""
 
 import asyncio
+import os
 import shutil
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from aiohttp import web
@@ -59,6 +61,54 @@ async def http_origin() -> AsyncIterator[HttpOriginServer]:
     server.url = f"http://127.0.0.1:{port}/base"
     yield server
     await runner.cleanup()
+
+
+NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}{os.pathsep}/usr/sbin")
+needs_nginx = pytest.mark.skipif(NGINX is None, reason="requires nginx")
+_NGINX_CONFIGURATION = """daemon off; master_process off; pid nginx.pid; events {}
+http {
+    access_log off;
+    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
+    scgi_temp_path tmp; uwsgi_temp_path tmp;
+    server {
+        listen 127.0.0.1:%d %s;
+        root files; dav_methods PUT DELETE; create_full_put_path on;
+        %s
+    }
+}"""
+
+
+class WebDav(NamedTuple):
+    """A server for all files in `directory`. `url` is that of the subdirectory `cache`."""
+
+    url: str
+    directory: Path
+
+    def read_files(self) -> dict[str, bytes]:
+        """Return the content of each file, by its relative path."""
+        paths = filter(Path.is_file, self.directory.rglob("*"))
+        return {path.relative_to(self.directory).as_posix(): path.read_bytes() for path in paths}
+
+
+@asynccontextmanager
+async def nginx_origin(
+    root: Path, files: Mapping[str, bytes], tls_directives: str = ""
+) -> AsyncIterator[WebDav]:
+    """Run nginx for a directory that starts with `files`."""
+    assert NGINX is not None
+    port, directory, configuration = free_port(), root / "files", root / "nginx.conf"
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    scheme, listen_option = ("https", "ssl") if tls_directives else ("http", "")
+    configuration.write_text(_NGINX_CONFIGURATION % (port, listen_option, tls_directives))
+    command = [NGINX, "-p", root, "-e", root / "nginx.log", "-c", configuration]
+    with subprocess.Popen(command) as process:  # noqa: ASYNC220 - returns immediately
+        try:
+            await until((root / "nginx.pid").exists, "nginx is up")  # It listens before that.
+            yield WebDav(f"{scheme}://127.0.0.1:{port}/cache", directory)
+        finally:
+            process.kill()
 
 
 REDIS = shutil.which("redis-server")

@@ -96,10 +96,6 @@ async def test_unreadable_value_fails_only_its_key(
             await a.get("long")
         assert await a.get("binary") == b"\xff\xfe"
         assert await a.get("good") == 1
-        # The key ".." must not be resolved to the origin's parent path.
-        assert await a.get("..") is None
-        assert await a.set("..", 7) == 1
-        assert await a.get("good") == 1
 
 
 async def test_write_through_stores_before_responding(

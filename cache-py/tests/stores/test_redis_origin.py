@@ -15,6 +15,7 @@ from cache_support.origin_servers import needs_redis, redis_command, redis_serve
 from mesi_cache.core.records import Record
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.origin.origin_store import OriginStore
+from mesi_cache.storage.origin.origins import OriginValue, OriginWrite
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, LoadResult, SaveBatch, StoreUnavailableError
 
@@ -83,6 +84,40 @@ async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
     assert await redis_command(port, "EXISTS", "mesi_cache:mine") == b":0\r\n"
     await store.stop()
     store.close()
+
+
+async def test_value_in_its_last_millisecond_still_expires(port: int) -> None:
+    origin = RedisOrigin(f"redis://127.0.0.1:{port}?prefix=", 1000)
+    # The key is read until it has expired, so some PTTL commands see its last millisecond.
+    for ttl_ms in range(1, 20):
+        await origin.put([OriginWrite("k", b"1", ttl_ms)])
+        while values := [value for value in await origin.get(["k"] * 5) if value is not None]:
+            assert all(isinstance(value, OriginValue) and value.ttl_ms for value in values)
+    await origin.stop()
+
+
+async def test_read_fails_if_the_expiry_is_unknown(port: int) -> None:
+    await redis_command(port, "ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-pttl")
+    await redis_command(port, "SET", "mesi_cache:k", "1", "EX", "100")
+    origin = RedisOrigin(f"redis://app:pw@127.0.0.1:{port}", 1000)
+    (error,) = await origin.get(["k"])
+    await origin.stop()
+    assert isinstance(error, StoreUnavailableError)
+    assert "'pttl' command" in str(error)
+
+
+async def test_local_copy_does_not_hide_a_foreign_expiry(
+    port: int, tmp_path: Path, threads: Threads
+) -> None:
+    store = _open_store(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, keeps_copies=True)
+    await _save(store, ("k", Record(b"1", 1)))
+    await redis_command(port, "EXPIRE", "mesi_cache:k", "100")
+    record = await _load_one(store, "k")
+    await store.stop()
+    store.close()
+    assert isinstance(record, Record)
+    assert (record.value, record.version) == (b"1", 1)
+    assert 0 < record.expires_ms <= (time.time() + 101) * 1000
 
 
 async def test_key_of_other_type_is_not_absent_or_overwritten(

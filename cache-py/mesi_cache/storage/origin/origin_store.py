@@ -212,11 +212,17 @@ class OriginStore(FileStore):
             write = pending.get(key)
             if isinstance(origin_value, StoreUnavailableError):
                 results[key] = origin_value
-            elif write is not None and self._is_own_value(write, origin_value):
+            elif (
+                write is not None
+                # A plain copy must not hide an expiry that another application has set.
+                and (write.sent or origin_value is None)
+                and self._is_own_value(write, origin_value)
+            ):
                 results[key] = write.record
             else:
                 if write is not None:
-                    previous = OriginVersion(write.record.version, digest(write.record.value), 0)
+                    own = write.record
+                    previous = OriginVersion(own.version, digest(own.value), own.expires_ms)
                 results[key], new_version = _reconcile(
                     previous, origin_value, self.file.cluster_ms()
                 )

@@ -12,7 +12,7 @@ a home stores after its writes, so that it can detect when the origin has lost t
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -24,9 +24,10 @@ import msgspec
 from yarl import URL
 
 from mesi_cache.core.records import compact
-from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, wrap_bytes
+from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, is_safe_path, wrap_bytes
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.storage.store import StoreUnavailableError
+from mesi_cache.store_url import create_tls_context
 from mesi_cache.vendor.nodekit.peers.resolver import LazySession
 
 TIMEOUT_S = 2.0
@@ -34,9 +35,7 @@ MIN_BYTES_PER_S = 1 << 20  # The timeout of a write grows with its size at this 
 MAX_CONCURRENT_REQUESTS = 64
 PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
-# Servers treat these as relative path segments even when they are percent-encoded, so a request for
-# them would reach a resource outside of the store.
-_DOT_SEGMENTS = frozenset({".", ".."})
+_UNSAFE_KEY = "the key has an empty, '.' or '..' segment"
 _CANNOT_LIST = "The store is an HTTP origin, which cannot list its keys: delete them by name"
 
 
@@ -132,14 +131,23 @@ class HttpOrigin:
     Keys are percent-encoded. 404 and 410 mean that a key is absent. A write is rejected permanently
     only if the origin does not support the method (405 or 501). Any other error, such as an expired
     credential or a locked resource, may end, so the write is retried.
+
+    No request is sent for a key that fails `is_safe_path`. A node rejects such a key from a client,
+    but can still get one from a member of 0.8.0, or find one among its pending writes.
     """
 
     warnings: Sequence[str] = ()
 
-    def __init__(self, url: str, max_bytes: int) -> None:
+    def __init__(
+        self, url: str, max_bytes: int, tls_files: Mapping[str, str] | None = None
+    ) -> None:
         self._url = url.rstrip("/")
         self._max_bytes = readable_bytes(max_bytes)
-        self._session = LazySession(limit=MAX_CONCURRENT_REQUESTS, auto_decompress=False)
+        self._session = LazySession(
+            create_tls_context(tls_files) if tls_files else None,
+            limit=MAX_CONCURRENT_REQUESTS,
+            auto_decompress=False,
+        )
         self._probed = False
         self._request_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
@@ -219,8 +227,8 @@ class HttpOrigin:
             _check_redirect("GET", response)
 
     async def _get(self, key: str) -> OriginValue | None:
-        if key in _DOT_SEGMENTS:
-            return None
+        if not is_safe_path(key):
+            raise StoreUnavailableError(_UNSAFE_KEY)
         value, _ = await self._fetch(key)
         return None if value is None else OriginValue(as_json(value, self._max_bytes))
 
@@ -238,8 +246,9 @@ class HttpOrigin:
         return bytes(body), response.headers.get("ETag", "")
 
     async def _put(self, change: OriginWrite) -> WriteRejectedError | None:
-        if change.key in _DOT_SEGMENTS:
-            return WriteRejectedError("the key is not a valid URL path segment")
+        if not is_safe_path(change.key):
+            # An expired value is abandoned. Its retries would hold up the removal of other values.
+            return WriteRejectedError(_UNSAFE_KEY) if change.only_digests is None else None
         if change.only_digests is not None:
             return await self._delete_if_unchanged(change.key, change.only_digests)
         method = "DELETE" if change.value is None else "PUT"
@@ -300,7 +309,7 @@ def _check_redirect(method: str, response: aiohttp.ClientResponse) -> None:
         target = f" to {server[0]}" if server else ""
         raise StoreUnavailableError(
             f"{method} returned {response.status}, a redirect{target}: "
-            "set --store to the final URL",
+            "set --store to the final URL, or use another key if this one names a directory",
             may_take_effect=False,
         )
 

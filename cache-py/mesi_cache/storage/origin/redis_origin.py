@@ -11,11 +11,12 @@ home stores after its writes, so that it can detect when Redis has lost them.
 
 import asyncio
 import re
+import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from typing import Any
-from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.stored_form import MAX_STORED_KEY_BYTES
@@ -43,12 +44,16 @@ _SETTINGS = ("appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy
 class RedisOrigin:
     """An `Origin` for `redis://host:port/db?prefix=...`. Keys are stored under the prefix."""
 
-    def __init__(self, url: str, max_bytes: int) -> None:
+    def __init__(
+        self, url: str, max_bytes: int, tls_files: Mapping[str, str] | None = None
+    ) -> None:
         """Create the client, and check the kind of server. This blocks on the network.
 
+        `url` and `tls_files` come from `store_url.py`, which has validated them.
+
         Raises:
-            ConfigError: redis-py is missing, `url` is invalid, or the server is part of a Redis
-                Cluster or is a Sentinel.
+            ConfigError: redis-py cannot be imported or rejects `url`, or the server is part of a
+                Redis Cluster or is a Sentinel.
         """
         try:
             self._redis = import_module("redis.asyncio")
@@ -60,31 +65,32 @@ class RedisOrigin:
         self._failure_types = (self._errors.RedisError, OSError, TimeoutError)
         parts = urlsplit(url)
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
-        self._prefix = query.pop("prefix", DEFAULT_REDIS_PREFIX)
+        self._prefix = query.get("prefix", DEFAULT_REDIS_PREFIX)
         self._description = f"redis at {parts.hostname}:{parts.port or 6379}"
-        if query:
-            raise ConfigError(f"--store: a Redis URL accepts only ?prefix=, not {', '.join(query)}")
-        url_without_prefix = urlunsplit(parts._replace(query=urlencode(query)))
+        server_url = parts._replace(query="").geturl()
+        options: dict[str, object] = {"protocol": 2}  # Supported by every Redis version.
+        if tls_files:  # redis-py builds its own context, which must match `create_tls_context`.
+            options |= {**tls_files, "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT]}
         try:
             self._client = self._redis.Redis.from_url(
-                url_without_prefix,
+                server_url,
                 socket_timeout=None,  # Each operation has a timeout that depends on its size.
                 socket_connect_timeout=TIMEOUT_S,
-                protocol=2,  # Supported by every Redis version.
+                **options,
             )
         except (ValueError, TypeError) as e:
             raise ConfigError(f"--store: {e}") from None
         # These keys are in different hash slots, so every node of a Redis Cluster rejects a command
         # that names both. Unlike INFO and PING, EXISTS needs no permission beyond reading keys.
         self._probe_names = (f"{self._prefix}{PROBE_KEY}", f"{self._prefix}{PROBE_KEY}-2")
-        self._reject_unsupported_server(url_without_prefix)
+        self._reject_unsupported_server(server_url, options)
 
-    def _reject_unsupported_server(self, url: str) -> None:
+    def _reject_unsupported_server(self, url: str, options: Mapping[str, object]) -> None:
         with import_module("redis").Redis.from_url(
             url,
             socket_timeout=STARTUP_TIMEOUT_S,
             socket_connect_timeout=STARTUP_TIMEOUT_S,
-            protocol=2,
+            **options,
         ) as client:
             try:
                 client.exists(*self._probe_names)
@@ -131,14 +137,14 @@ class RedisOrigin:
         return [self._to_value(*pair) for pair in zip(values, ttls_ms, strict=True)]
 
     def _to_value(self, value: Any, ttl_ms: Any) -> OriginValue | StoreUnavailableError | None:
-        if value is None or ttl_ms == -2:  # PTTL returns -2 for an absent key.
+        """Convert the replies to GETRANGE and PTTL, either of which can be an error."""
+        # PTTL returns -2 for an absent key, and 0 in the last millisecond before a key expires.
+        if value is None or ttl_ms in (-2, 0):
             return None
-        if isinstance(value, Exception):
-            if "WRONGTYPE" in str(value):
-                return StoreUnavailableError(f"{self._description}: the key does not hold a string")
-            return self._to_unavailable_error(value)
-        text = as_json(value, self._max_bytes)
-        return OriginValue(text, max(0, ttl_ms) if isinstance(ttl_ms, int) else 0)
+        for reply in (value, ttl_ms):
+            if isinstance(reply, Exception):
+                return self._to_unavailable_error(reply)
+        return OriginValue(as_json(value, self._max_bytes), 0 if ttl_ms == -1 else ttl_ms)
 
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes`, without overwriting keys that hold another Redis type."""
@@ -308,6 +314,8 @@ class RedisOrigin:
         # redis-py quotes the failed command of a pipeline, and Redis an unknown one, with its key.
         message = str(error).rpartition(" of pipeline caused error: ")[2]
         message = message.partition(", with args beginning with")[0]
+        if "WRONGTYPE" in message:
+            message = "the key does not hold a string"
         return StoreUnavailableError(
             reason or f"{self._description}: {message or type(error).__name__}",
             may_take_effect=may_take_effect,
