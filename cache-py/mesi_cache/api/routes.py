@@ -100,9 +100,6 @@ class Handlers:
             raise ApiError(400, "Unsafe key", field=field, detail=UNSAFE_KEY_REASON)
         return stored_key
 
-    def _to_stored_keys(self, keys: Sequence[str]) -> list[str]:
-        return [self._to_stored_key(key, f"keys[{i}]") for i, key in enumerate(keys)]
-
     def _parse_read_target(self, target: str) -> tuple[str, str]:
         """Return the key in the target of a GET request, and its stored form."""
         if simple_read := _SIMPLE_READ.fullmatch(target):  # It needs no decoding or size check.
@@ -249,7 +246,7 @@ class Handlers:
     async def mread(self, request: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
         keys = _decode_keys(request.body)
-        stored_keys = self._to_stored_keys(keys)
+        stored_keys = [self._to_stored_key(key, f"keys[{i}]") for i, key in enumerate(keys)]
         results: list[object] = []
         size, chunk_size = 0, FIRST_READ_CHUNK
         while len(results) < len(keys) and size < MAX_READ_BYTES:
@@ -274,21 +271,21 @@ class Handlers:
             if self._offload_parsing
             else decode(request.body)
         )
-        await self._apply_batch(request, changes, "items")
+        await self._apply_batch(request, changes, "items[{}].key")
 
     async def mdelete(self, request: Request) -> None:
         """Handle `POST /mdelete`."""
         _reject_idempotency_key(request)
         await self._apply_batch(
-            request, [(key, Delete()) for key in _decode_keys(request.body)], "keys"
+            request, [(key, Delete()) for key in _decode_keys(request.body)], "keys[{}]"
         )
 
     async def _apply_batch(
-        self, request: Request, changes: Sequence[schemas.KeyOperation], field: str
+        self, request: Request, changes: Sequence[schemas.KeyOperation], field_format: str
     ) -> None:
         writes = await self._service.change_many(
             [
-                (self._to_stored_key(key, f"{field}[{i}]"), operation)
+                (self._to_stored_key(key, field_format.format(i)), operation)
                 for i, (key, operation) in enumerate(changes)
             ],
             schemas.item_write_ids(queried_write_id(request.target), len(changes)),
@@ -304,7 +301,8 @@ class Handlers:
         body = decode_json(request.body, _cancel_decoder)
         keys = _check_keys(body.keys)
         write_ids = schemas.item_write_ids(schemas.parse_write_id(body.write_id), len(keys))
-        cancels = await self._service.cancel_writes(self._to_stored_keys(keys), write_ids)
+        # No key is rejected here, because a client would conclude that its write had no effect.
+        cancels = await self._service.cancel_writes([shorten_key(key) for key in keys], write_ids)
         if cancels is None:
             raise ApiError(409, "Cannot cancel writes", detail="The cluster keeps no backups")
         results = []

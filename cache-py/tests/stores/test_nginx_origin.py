@@ -28,7 +28,6 @@ UNSAFE_KEYS = (
     *("../private/keys", "../private/new", "user/../../private/keys", "..", "."),
     *("user//7", "user/./7", "/user/7", "user/", "..\\private\\keys", "../" + "x" * 300),
 )
-WRITE_ID = "0123456789abcdef-1"
 
 
 @pytest.fixture
@@ -62,7 +61,6 @@ async def test_every_route_rejects_an_unsafe_key(origin: WebDav, node: CacheNode
                 http.post("/touch", json={"key": key, "ttl_ms": 1}),
                 *(http.post(path, json={"keys": keys}) for path in ("/mread", "/mdelete")),
                 http.post("/mwrite", json={"items": [{"key": "user/7", "value": 1}, write]}),
-                http.post("/cancel", json={"write_id": WRITE_ID, "keys": keys}),
             ):
                 async with request as response:
                     body = await response.json()
