@@ -101,6 +101,19 @@ async def test_blocking_node_rejects_an_unsafe_key(origin: WebDav, tmp_path: Pat
         await asyncio.to_thread(read)
 
 
+async def test_memoize_accepts_any_text(origin: WebDav, node: CacheNode) -> None:
+    texts, calls = ["https://a/b", "https://a//b", "/../../private/new", "a\\..\\b"], []
+
+    @node.memoize(ttl=60, prefix="page")
+    async def fetch(text: str) -> str:
+        calls.append(text)
+        return text
+
+    assert [await fetch(text) for text in texts * 2] == texts * 2
+    assert calls == texts
+    assert [name for name in origin.read_files() if name.startswith("private")] == ["private/keys"]
+
+
 async def test_each_safe_key_has_its_own_file(origin: WebDav, node: CacheNode) -> None:
     keys = ["user/8", "user%2F8", "%2e%2e/x", "...", "a b", "a+b", "a?b", "a#b", "a;b", "a\\b", "é"]
     await node.set_many({key: number for number, key in enumerate(keys)})
