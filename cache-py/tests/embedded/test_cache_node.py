@@ -165,12 +165,13 @@ async def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
     [
         (math.inf, ValueError, "cannot represent inf"),
         ({"a": [1, math.nan]}, ValueError, r"value.a\[1\]: JSON cannot represent nan"),
-        ((1, {2}), TypeError, r"value\[1\]: JSON cannot represent set"),
+        ([1, {2}], TypeError, r"value\[1\]: JSON cannot represent set"),
         ({1: 2}, TypeError, "JSON keys must be strings, got 1"),
         ({"at": dt.date(2026, 12, 18)}, TypeError, "value.at: JSON cannot represent date"),
         ([b"bytes"], TypeError, "cannot represent bytes"),
         (Entry(1, 2, None), TypeError, "cannot represent Entry"),
-        ({"price": Decimal("0.10")}, TypeError, "Decimal would be read back as a float"),
+        ({"price": Decimal("0.10")}, TypeError, "value.price: JSON cannot represent Decimal"),
+        (bytearray(b"a"), TypeError, "convert it with bytes"),
     ],
 )
 async def test_value_that_json_would_alter_is_rejected(
