@@ -70,7 +70,7 @@ async def serve(
             os.killpg(server.pid, signal.SIGKILL)
         await server.wait()
         log_text = log_file.read_text("utf-8")
-        print(log_text[:4000])
+        print(log_text)
     expected_count = 0
     if variables.get("BACKEND") == "EmbeddedCache":
         # At exit, gevent cannot join the workers of the node's pools. See docs/fault-model.md.
