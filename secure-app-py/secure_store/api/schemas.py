@@ -342,19 +342,21 @@ def read_large_json[T](context: RequestContext, struct: type[T]) -> Awaitable[T]
     return run_offloaded(decode_body, context.body, struct)
 
 
-def decode_body(body: bytes, struct: Any) -> Any:
+def decode_body(body: bytes, struct: Any, *, limit_depth: bool = True) -> Any:
     """Decode a body that contains values, or raise a 400. This is slow if the body is large."""
-    return _decode(body, _cached_decoder(struct), False)
+    return _decode(body, _cached_decoder(struct), False, limit_depth)
 
 
-def _decode[T](body: bytes, decoder: msgspec.json.Decoder[T], check_nested_keys: bool) -> T:
+def _decode[T](
+    body: bytes, decoder: msgspec.json.Decoder[T], check_nested_keys: bool, limit_depth: bool = True
+) -> T:
     try:
         value = json_body.decode(body, decoder)
     except ApiError as e:
         e.details.pop("near", None)  # This excerpt of the body may contain a secret.
         raise
     body = encoding.to_utf8(body)
-    if json_body.is_too_deep(body):
+    if limit_depth and json_body.is_too_deep(body):
         raise ApiError(400, "JSON nested too deeply")
     if check_nested_keys or isinstance(value, msgspec.Struct):
         reject_duplicate_keys(body, top_level_only=not check_nested_keys)

@@ -15,6 +15,7 @@ import asyncio
 import base64
 import binascii
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated
@@ -36,6 +37,7 @@ from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.plan import CheckOp, DeleteOp, Op, SetOp
 from secure_store.vendor.nodekit.formats import encoding
+from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded
 
@@ -83,6 +85,7 @@ class _Lock:
 
 
 _decode_lock = msgspec.json.Decoder(_LockDocument).decode
+_decode_document = partial(decode_body, struct=_Document, limit_depth=False)
 
 
 def find_token(headers: Mapping[str, str]) -> str:
@@ -128,11 +131,10 @@ async def write(request: RequestContext) -> Response:
         return await unlock(request)
     if len(request.body) > MAX_VALUE_BYTES:
         return await _write_large_state(request)
-    state = await _compact_body(request, "state")
-    document = await read_large_json(request, _Document)
+    document = await run_offloaded(_decode_document, request.body)
     if document.is_state:
         key = _authorize(request, "write", _state_key(request))
-        return await _change_state(request, key, SetOp(key, state))
+        return await _store_state(request, key, *await run_offloaded(_prepare_state, request.body))
     if document.ID is None:
         raise _not_a_state_error()
     return await (unlock(request) if is_unlock_address else lock(request))
@@ -140,29 +142,37 @@ async def write(request: RequestContext) -> Response:
 
 async def _write_large_state(request: RequestContext) -> Response:
     key = _authorize(request, "write", _state_key(request))
-    prepare = partial(_prepare_large_state, request.body)
+    prepare = partial(_prepare_state, request.body)
     loop = asyncio.get_running_loop()
     data, is_compressed = await loop.run_in_executor(
         _state_worker.thread, _state_worker.run, prepare
     )
+    return await _store_state(request, key, data, is_compressed)
+
+
+async def _store_state(
+    request: RequestContext, key: str, data: bytes, is_compressed: bool
+) -> Response:
     if not is_compressed:
         return await _change_state(request, key, SetOp(key, data))
     return await _change_state(request, key, *await large_values.upload(request.service, key, data))
 
 
-def _prepare_large_state(body: bytes) -> tuple[bytes, bool]:
+def _prepare_state(body: bytes) -> tuple[bytes, bool]:
     """Validate a state, and return the data to store and whether that data is compressed.
 
-    A state that fits into an ordinary value without its indentation is stored as one.
+    Terraform has already changed the infrastructure, so the limits of an ordinary value must not
+    reject its state. A state that exceeds their size, depth or range of numbers is compressed.
     """
-    if not decode_body(body, _Document).is_state:
+    if not _decode_document(body).is_state:
         raise _not_a_state_error()
     try:
         text = msgspec.json.format(encoding.decode(body), indent=-1).encode()
     except encoding.TextError as e:
         raise ApiError(400, "Invalid JSON", field="state", detail=f"the state is {e}") from None
-    if len(text) <= MAX_VALUE_BYTES:
-        return compact(text, "state"), False
+    if len(text) <= MAX_VALUE_BYTES and not json_body.is_too_deep(text):
+        with suppress(ApiError):  # The text is valid JSON, so only a limit can reject it.
+            return compact(text), False
     return large_values.compress(text), True
 
 
@@ -188,7 +198,7 @@ async def lock(request: RequestContext) -> Response:
     """Acquire a state's lock, or return the holder's lock document with status 423."""
     request.action = "terraform/lock"
     lock_id = (await read_large_json(request, _LockDocument)).ID
-    document = await _compact_body(request, "lock")
+    document = await run_offloaded(compact, encoding.to_utf8(request.body), "lock")
     key = _authorize(request, "write", _locked_state_key(_state_key(request)))
 
     async def attempt() -> Response:
@@ -302,8 +312,3 @@ async def _read_lock(request: RequestContext, lock_key: str) -> _Lock:
         return _Lock(lock_key, *stored, _decode_lock(stored[1]).ID)
     except msgspec.MsgspecError:  # Another client has stored an unrelated value under this key.
         return _Lock(lock_key, *stored)
-
-
-async def _compact_body(request: RequestContext, field: str) -> bytes:
-    """Return the whole body as a value to store. Raise ApiError 400 or 413."""
-    return await run_offloaded(compact, bytes(await read_large_json(request, msgspec.Raw)), field)

@@ -131,6 +131,23 @@ def test_terraform_keeps_working_after_a_promotion(store: Store, tmp_path: Path)
     assert is_stored
 
 
+@needs_terraform
+def test_terraform_saves_a_deeply_nested_state(store: Store, tmp_path: Path) -> None:
+    address = f"{store.cluster.url(0)}/terraform/deep"
+    variables = http_backend_variables(address, ADMIN_TOKEN, store.certificate)
+    nested = "{ properties = " * 40 + "1e400" + " }" * 40
+    (tmp_path / "main.tf").write_text(
+        'terraform {\n  backend "http" {}\n}\n'
+        f'resource "terraform_data" "deep" {{\n  input = {nested}\n}}\n'
+    )
+    run_terraform(tmp_path, "init", **variables)
+    run_terraform(tmp_path, "apply", "-auto-approve", **variables)
+    run_terraform(tmp_path, "plan", "-detailed-exitcode", **variables)
+    state = store.send("GET", "/terraform/deep").json
+    assert store.client().get("terraform/deep").value == state
+    assert store.send("GET", "/v1/secret/data/terraform/deep").json["data"]["data"] == state
+
+
 def test_quarantine_prints_a_lost_large_state(store: Store) -> None:
     cluster, state = store.cluster, make_state(2 * MIB)
     cluster.kill(1)

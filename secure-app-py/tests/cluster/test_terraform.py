@@ -107,6 +107,17 @@ def test_document_that_is_not_a_state_is_rejected(send, body):
     assert send("GET", "guarded") == (200, STATE)
 
 
+@pytest.mark.parametrize("padding", [0, 100_000, 2_000_000])
+@pytest.mark.parametrize(
+    "value", [json.loads("[" * 200 + "]" * 200), 10**400], ids=["deep", "huge"]
+)
+def test_state_beyond_the_limits_of_a_secret_is_saved(send, value, padding):
+    state = {**STATE, "outputs": value, "padding": [0] * (padding // 3)}
+    assert send("POST", "unusual", state)[0] == 200
+    is_intact = send("GET", "unusual") == (200, state)
+    assert is_intact  # A comparison inside the assertion would print megabytes.
+
+
 def test_unsuitable_methods_are_rejected_without_effect(send):
     assert send("POST", "methods", STATE)[0] == 200
     assert send("GET", "methods", lock_document("first"))[0] == 400

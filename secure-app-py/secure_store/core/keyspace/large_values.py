@@ -12,7 +12,8 @@ An *upload* key tracks the chunks, so that they can be removed later:
 
 A Terraform state over 1 MiB is stored in this form, after a separate process has validated and
 compressed it. One record of 32 MiB would delay heartbeats and every write behind it. The primary
-removes the chunks once no retained version refers to them.
+removes the chunks once no retained version refers to them. A smaller state also takes this form if
+it exceeds another limit of ordinary values, such as their depth.
 """
 
 import msgspec
