@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from secure_store.core.access.lineage import role_names
-from secure_store.core.access.policy import Effect, PolicySet, Verb, find_deciding_rule
+from secure_store.core.access.policy import Effect, PolicySet, Verb, find_effective_rule
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import (
     Change,
@@ -25,7 +25,7 @@ def describe_denial(
     `display_key` replaces the key's name if the audit log hashes key names.
     """
     roles_text = ", ".join(principal.roles) or "nobody"
-    rule = find_deciding_rule(policies.rules(principal.roles), verb, key)
+    rule = find_effective_rule(policies.rules(principal.roles), verb, key)
     if rule is None:
         reason = "no rule allows it"
     elif rule.effect is Effect.DENY:

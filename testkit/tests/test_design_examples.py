@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from message_queue.core.placement.ring import HashRing, partition_of, stable_hash
-from secure_store.core.access.policy import Effect, PolicySet, Rule, find_deciding_rule
+from secure_store.core.access.policy import Effect, PolicySet, Rule, find_effective_rule
 from testkit.lessons import locks, queues, store
 from testkit.sim.loading import ROOT, SERVICES
 
@@ -114,7 +114,7 @@ def test_access_decisions_match_code():
     requests = re.findall(r"\| (read|write) `(\S+)` \|", page)
     assert requests
     for verb, key in requests:
-        rule = find_deciding_rule(rules, verb, key)
+        rule = find_effective_rule(rules, verb, key)
         pattern = f"`{rule.pattern}`" if rule else "none"
         for roles in (("billing",), ("billing", "tie"), ("billing", "deny-all")):
             result = "allowed" if policies.allows(roles, verb, key) else "denied"

@@ -22,10 +22,10 @@ from secure_store.api.service import RotationRejectedError
 from secure_store.core.access.policy import (
     Effect,
     Rule,
+    check_new_rules,
     check_role_name,
-    check_rules,
     effective_rules,
-    find_deciding_rule,
+    find_effective_rule,
     is_allowed,
 )
 from secure_store.core.keyspace.changes import PutPolicy
@@ -50,7 +50,7 @@ def check_policy(context: RequestContext) -> Response:
     rules = context.service.view.policies.roles.get(role)
     if rules is None:
         raise ApiError(404, "Role not found")
-    rule = find_deciding_rule(effective_rules(rules), query.verb, query.key)
+    rule = find_effective_rule(effective_rules(rules), query.verb, query.key)
     allowed = rule is not None and rule.effect is Effect.ALLOW
     return json_response(
         {"role": role, "verb": query.verb, "key": query.key, "allowed": allowed, "rule": rule}
@@ -71,7 +71,7 @@ async def put_policy(context: RequestContext) -> Response:
     """Replace the rules of a role, unless the caller would lose access to policies."""
     role = _role_from_path(context)
     body = read_json(context, PolicyBody, check_nested_keys=True)
-    validate(body.rules, check_rules, "rules")
+    validate(body.rules, check_new_rules, "rules")
     access.require(context, "admin", "policies")
     return await _change_policy(
         context, role, body.rules, AddOp(PutPolicy.from_rules(role, body.rules))
@@ -121,7 +121,7 @@ def _reject_lockout(context: RequestContext, role: str, rules: tuple[Rule, ...])
     if role in roles:
         policies = {**context.service.view.policies.roles, role: rules}
         combined_rules = [rule for name in roles for rule in policies.get(name, ())]
-        if not is_allowed(combined_rules, "admin", "policies"):
+        if not is_allowed(effective_rules(combined_rules), "admin", "policies"):
             raise ApiError(409, "This would lock you out of the policies")
 
 

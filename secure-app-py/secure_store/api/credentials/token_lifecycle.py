@@ -21,7 +21,7 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate
 from secure_store.core.access.lineage import with_static_ids
-from secure_store.core.access.policy import Effect, check_role_name, find_deciding_rule
+from secure_store.core.access.policy import Effect, check_role_name, find_effective_rule
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
@@ -94,7 +94,7 @@ def may_create_children(context: RequestContext) -> bool:
     """Return whether the caller may create child tokens, which only a `deny` rule prevents."""
     principal, policies = context.principal, context.service.view.policies
     rules = (
-        find_deciding_rule(policies.rules(roles), "admin", "tokens")
+        find_effective_rule(policies.rules(roles), "admin", "tokens")
         for roles in context.service.authorizer.role_sets(principal)
     )
     return not any(rule is not None and rule.effect is Effect.DENY for rule in rules)

@@ -21,7 +21,7 @@ from secure_store.core.access.policy import (
     check_role_name,
     check_rules,
     effective_rules,
-    find_deciding_rule,
+    find_effective_rule,
 )
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import strict_json
@@ -78,6 +78,9 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
     "pattern", "verbs" and an optional "effect". Use - to read from standard input.
 
     Allowing `delete` does not allow `destroy`. A rule that denies `delete` denies `destroy` too.
+
+    A pattern must not end with a slash: write a/* for a folder. A deny rule ignores empty and "."
+    segments, in its pattern and in the key.
 
     The command prints the following warnings, but still applies the change.
 
@@ -158,7 +161,7 @@ def check_policy(
     _validate(role, check_role_name)
     _validate(key, check_key)
     if file is not None:
-        rule = find_deciding_rule(effective_rules(_read_rules(file, role)), verb, key)
+        rule = find_effective_rule(effective_rules(_read_rules(file, role)), verb, key)
         allowed = rule is not None and rule.effect is Effect.ALLOW
     else:
         result = run_admin_request(connection, lambda client: client.check_policy(role, verb, key))

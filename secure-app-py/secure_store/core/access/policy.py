@@ -17,6 +17,10 @@ Each verb is decided separately, so only a deny rule restricts a wider allow rul
 Vault, where the most specific path decides all verbs. `policy_review` warns about that difference.
 
 The one exception is that a rule which denies `delete` also denies `destroy`.
+
+Keys and patterns may have empty and `.` segments, as in `/app/db`. The *normalized* form of a path
+omits them. An allow rule matches only as written. A deny rule also matches if the normalized forms
+match, so that a stray slash in the pattern or in the key cannot disable it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -48,8 +52,9 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A policy rule, which allows or denies `verbs` on the keys that match `pattern`.
 
     Attributes:
-        pattern: A key, in which `+` matches one segment and a final `*` matches the rest. Example:
-            "billing/*"
+        pattern: A key, in which `+` matches one segment and a final `*` matches the rest. It must
+            not end with `/`. A deny rule ignores empty and `.` segments, here and in the key.
+            Example: "billing/*"
         verbs: The operations that the rule applies to. Example: ["read", "list"]
         effect: Whether the rule allows or denies them.
     """
@@ -93,6 +98,11 @@ def has_irregular_segment(key: str) -> bool:
     return not {"", "."}.isdisjoint(key.split("/"))
 
 
+def normalize(path: str) -> str:
+    """Return a key or a pattern without its empty and `.` segments."""
+    return "/".join([segment for segment in path.split("/") if segment not in ("", ".")])
+
+
 def contains_path(folder: str, path: str) -> bool:
     """Return whether `path` is `folder` itself or is below it."""
     return f"{path}/".startswith(f"{folder}/")
@@ -132,8 +142,22 @@ def covers(pattern: str, other: str) -> bool:
     return matches(pattern, other) and (pattern.endswith("*") or not other.endswith("*"))
 
 
+def with_normalized_denials(rules: Sequence[Rule]) -> list[Rule]:
+    """Return the rules, and a normalized copy of each deny rule that is not in that form.
+
+    A pattern that ends with a slash may mean a key or a folder, so its copies deny both.
+    """
+    result = list(rules)
+    for rule in rules:
+        if rule.effect is Effect.DENY and has_irregular_segment(rule.pattern):
+            endings = ("", "*") if rule.pattern.endswith("/") else ("",)
+            result += (Rule(normalize(rule.pattern + e), rule.verbs, rule.effect) for e in endings)
+    return result
+
+
 def effective_rules(rules: Sequence[Rule]) -> list[Rule]:
-    """Return the rules, and a denial of `destroy` for each rule that denies `delete`."""
+    """Return the rules with the denials that they imply: normalized ones, and of `destroy`."""
+    rules = with_normalized_denials(rules)
     implied = [
         Rule(rule.pattern, ("destroy",), Effect.DENY)
         for rule in rules
@@ -143,10 +167,7 @@ def effective_rules(rules: Sequence[Rule]) -> list[Rule]:
 
 
 def find_deciding_rule(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
-    """Return the rule that decides `verb` on `key`, or None if no rule matches.
-
-    This scans all rules. Request handling uses the faster `PolicySet`.
-    """
+    """Return the rule that decides `verb` on `key` as written, or None if no rule matches."""
     matching = [rule for rule in rules if verb in rule.verbs and matches(rule.pattern, key)]
     return min(
         matching,
@@ -155,9 +176,27 @@ def find_deciding_rule(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | No
     )
 
 
-def is_allowed(rules: Iterable[Rule], verb: Verb, key: str) -> bool:
-    """Return whether the rules allow `verb` on `key`."""
+def find_effective_rule(rules: Sequence[Rule], verb: Verb, key: str) -> Rule | None:
+    """Return the one of the `effective_rules` that decides a request, or None if none matches.
+
+    An allow rule that decides the key as written must also be more specific than every deny rule
+    that matches the normalized key.
+
+    This scans all rules. Request handling uses the faster `PolicySet`.
+    """
     rule = find_deciding_rule(rules, verb, key)
+    if rule is None or rule.effect is Effect.DENY:
+        return rule
+    denials = (each for each in rules if each.effect is Effect.DENY)
+    denial = find_deciding_rule(denials, verb, normalize(key))
+    if denial and specificity(denial.pattern) <= specificity(normalize(rule.pattern)):
+        return denial
+    return rule
+
+
+def is_allowed(rules: Sequence[Rule], verb: Verb, key: str) -> bool:
+    """Return whether the rules allow `verb` on `key`."""
+    rule = find_effective_rule(rules, verb, key)
     return rule is not None and rule.effect is Effect.ALLOW
 
 
@@ -186,16 +225,23 @@ class CompiledRules:
     The cost of a decision depends on the depth of the key, not on the number of rules. The search
     tries a literal, then `+`, then `*`, so the first decision that it finds is the most specific
     one. If two rules have the same pattern, deny wins.
+
+    A trie compares segments as written. For a key that is not normalized, a second trie holds only
+    the deny rules. If one of those matches the normalized key, a scan of the rules decides.
     """
 
-    __slots__ = ("_roots",)
+    __slots__ = ("_denials", "_roots", "_rules")
 
-    def __init__(self, rules: Iterable[Rule]) -> None:
+    def __init__(self, rules: Sequence[Rule]) -> None:
+        self._rules = rules
         self._roots: dict[str, TrieNode] = {verb: TrieNode() for verb in VERBS}
+        self._denials: dict[str, TrieNode] = {verb: TrieNode() for verb in VERBS}
         for rule in rules:
             allow = rule.effect is Effect.ALLOW
             for verb in rule.verbs:
                 self._insert(self._roots[verb], rule.pattern.split("/"), allow)
+                if not allow:
+                    self._insert(self._denials[verb], rule.pattern.split("/"), allow)
 
     @staticmethod
     def _insert(node: TrieNode, segments: list[str], allow: bool) -> None:
@@ -217,6 +263,11 @@ class CompiledRules:
 
     def allows(self, verb: Verb, key: str) -> bool:
         """Return whether `verb` on `key` is allowed. The result always equals `is_allowed()`."""
+        if (
+            has_irregular_segment(key)
+            and self._search(self._denials[verb], normalize(key).split("/"), 0) is not None
+        ):
+            return is_allowed(self._rules, verb, key)
         return self._search(self._roots[verb], key.split("/"), 0) or False
 
     def _search(self, node: TrieNode, segments: list[str], depth: int) -> bool | None:
@@ -323,3 +374,17 @@ def check_rules(rules: tuple[Rule, ...]) -> None:
         check_pattern(rule.pattern)
         if not rule.verbs:
             raise PolicyError("verbs must name at least one verb")
+
+
+def check_new_rules(rules: tuple[Rule, ...]) -> None:
+    """Raise `PolicyError` unless the rules pass `check_rules` and no pattern ends with a slash.
+
+    Stored policies and policies files may contain such a pattern, and must not stop a node.
+    """
+    check_rules(rules)
+    for rule in rules:
+        if rule.pattern.endswith("/"):
+            raise PolicyError(
+                f"pattern {rule.pattern!r} must not end with '/': write {rule.pattern + '*'!r} for "
+                "the keys in that folder, or remove the slash for a single key"
+            )

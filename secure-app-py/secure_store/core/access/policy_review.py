@@ -26,6 +26,7 @@ from secure_store.core.access.policy import (
     effective_rules,
     is_allowed,
     specificity,
+    with_normalized_denials,
 )
 from secure_store.core.access.privilege_check import exceeds_permissions, find_excess
 
@@ -107,7 +108,7 @@ def _find_leaks(
         for roles in combinations
         for others in [policies.rules(roles)]
         for owner in roles
-        for rule in policies.roles.get(owner, ())
+        for rule in with_normalized_denials(policies.roles.get(owner, ()))
         for other in others
     )
     leaks: dict[tuple[str, Rule, Rule], tuple[str, ...]] = {}

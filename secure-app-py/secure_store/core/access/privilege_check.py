@@ -5,6 +5,9 @@ not enough, because a different role may grant less, and a wide pattern may cove
 module therefore walks both compiled policies in parallel, over every class of keys that they can
 distinguish. At each level, it tries every literal segment that either policy mentions, and one
 segment that neither mentions.
+
+The searches compare keys as written, so they miss that a deny rule for `a/*` also denies `/a/b`. A
+token gains nothing from that, because each of its requests must also pass its creators' rules.
 """
 
 from collections.abc import Iterable

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from secure_store.core.access.policy import Effect, Rule, matches
+from secure_store.core.access.policy import Effect, Rule, matches, normalize
 
 UNRESTRICTED = ""  # The scope of a watch that sees every key under its prefix.
 
@@ -21,7 +21,7 @@ def compute_scope(prefix: str, rule_sets: Iterable[Iterable[Rule]]) -> str:
         decisions = {
             (rule.pattern, rule.effect is Effect.ALLOW)
             for rule in rules
-            if "read" in rule.verbs and _matches_some_key(rule.pattern, prefix)
+            if "read" in rule.verbs and _may_apply(rule, prefix)
         }
         has_denial = not all(allows for _, allows in decisions)
         if has_denial or not any(_matches_every_key(pattern, prefix) for pattern, _ in decisions):
@@ -29,6 +29,13 @@ def compute_scope(prefix: str, rule_sets: Iterable[Iterable[Rule]]) -> str:
     if not restrictions:
         return UNRESTRICTED
     return hashlib.sha256(msgspec.json.encode(sorted(restrictions))).hexdigest()[:16]
+
+
+def _may_apply(rule: Rule, prefix: str) -> bool:
+    # A deny rule also matches the normalized keys, which all start with the normalized prefix.
+    return _matches_some_key(rule.pattern, prefix) or (
+        rule.effect is Effect.DENY and _matches_some_key(rule.pattern, normalize(prefix))
+    )
 
 
 def _matches_every_key(pattern: str, prefix: str) -> bool:

@@ -17,6 +17,7 @@ from secure_store.core.access.policy import (
     check_pattern,
     check_role_name,
     check_rules,
+    effective_rules,
     find_deciding_rule,
     is_allowed,
     matches,
@@ -72,6 +73,36 @@ def test_deny_wins_between_equally_specific_rules() -> None:
         assert not CompiledRules(rules).allows("read", "a/b")
 
 
+SPELLINGS = ("{}", "/{}", "./{}", "{}/", "{}/.")
+ROOT_KEYS = [
+    form.format(f"ops{slash}root/key") for form in SPELLINGS for slash in ("/", "//", "/./")
+]
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    ["ops/root/*", "ops//root/*", "ops/root/key/", "/ops/+/key", "./ops/root/*", "ops/root/"],
+)
+def test_deny_rule_ignores_empty_and_dot_segments(pattern: str) -> None:
+    allowed = (Rule(each, ("delete", "destroy")) for each in ("*", "ops/*", "/ops/*"))
+    policies = PolicySet({"ops": (*allowed, Rule(pattern, ("delete",), Effect.DENY))})
+    for verb in ("delete", "destroy"):
+        assert [key for key in ROOT_KEYS if policies.allows(("ops",), verb, key)] == []
+        assert policies.allows(("ops",), verb, "ops//other")
+
+
+@pytest.mark.parametrize(("exception", "key"), [("/app/a/*", "/app/a/b"), ("app/a/*", "app/a/b")])
+def test_exception_to_a_deny_rule_applies_only_as_written(exception: str, key: str) -> None:
+    rules = (
+        Rule("*", ("read",)),
+        Rule("/app/*", ("read",), Effect.DENY),
+        Rule(exception, ("read",)),
+    )
+    policies = PolicySet({"app": rules})
+    spellings = ("/app/a/b", "app/a/b", "app//a/b", "./app/a/b")
+    assert [each for each in spellings if policies.allows(("app",), "read", each)] == [key]
+
+
 def test_roles_are_combined_and_unknown_roles_grant_nothing() -> None:
     policies = PolicySet()
     policies.put("auditor", (Rule("*", ("audit",)), Rule("secret/*", ("read",), Effect.DENY)))
@@ -112,7 +143,7 @@ def test_rule_without_verbs_and_too_many_rules_are_rejected() -> None:
         check_rules((Rule("a", ("read",)),) * 257)
 
 
-segments = st.sampled_from(["a", "b", "c", ""])
+segments = st.sampled_from(["a", "b", "c", "", "."])
 keys = st.lists(segments, min_size=1, max_size=4).map("/".join)
 
 
@@ -133,7 +164,16 @@ rules = st.builds(
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=12), keys, st.sampled_from(VERBS))
 def test_trie_agrees_with_linear_evaluator(rule_list: list[Rule], key: str, verb: str) -> None:
-    assert CompiledRules(rule_list).allows(verb, key) is is_allowed(rule_list, verb, key)
+    effective = effective_rules(rule_list)
+    assert CompiledRules(effective).allows(verb, key) is is_allowed(effective, verb, key)
+
+
+@settings(deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(rules, max_size=12), keys, st.sampled_from(VERBS))
+def test_normalization_never_allows_more(rule_list: list[Rule], key: str, verb: str) -> None:
+    rule = find_deciding_rule(rule_list, verb, key)
+    is_allowed_as_written = rule is not None and rule.effect is Effect.ALLOW
+    assert is_allowed_as_written or not is_allowed(effective_rules(rule_list), verb, key)
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))

@@ -46,6 +46,7 @@ def permissions(rules: tuple[Rule, ...]) -> set[tuple[str, str]]:
         ("a/* delete destroy; a/b delete", "", "!a/b destroy"),
         ("a/* read write; a/b/* read; !a/b/+ write", "", "!a/b/* write"),
         ("a/* read; !+/b/* read", "", "!a/b/* read"),
+        ("a/* read; !/+/b/* read", "", "!a/b/* read"),
         ("a/b/* read", "a/* read write", "!a/b/* write"),
         ("!a/* read", "a/b read", "!a/b read"),
         ("!+/b destroy", "a/* destroy", "!a/b destroy"),
