@@ -5,11 +5,9 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from io import StringIO
 from pathlib import Path
 
 import pytest
-from dotenv import dotenv_values
 
 from secure_store.blocking import Forbidden
 from store_support.shared_pair import Store, running_store
@@ -142,8 +140,18 @@ def test_run_exports_unchanged_names_beside_normalized_ones(store: Store) -> Non
     expected = {"A__B": "1", "A_B": "1", "TF_VAR_db": "2", "TF_VAR_DB": "2", "DB_USER": "3"}
     assert store.run_variables("--prefix", "af/") == expected
     assert store.run_variables("--prefix", "af") == expected
-    put(store, {"af/A_B": "own"})
-    assert store.run_variables("--prefix", "af") == {**expected, "A_B": "own"}
+
+
+def test_run_does_not_start_until_conflicts_are_resolved(store: Store, monkeypatch) -> None:
+    put(store, {"c1/token": "1", "c2/token": "2", "c3": {"port": 5432}})
+    monkeypatch.setenv("PORT", "8080")
+    options = ("--prefix", "c1", "--prefix", "c2", "--fields", "c3")
+    assert "c1/token and c2/token" in store.run_variables(*options).stderr
+    options += ("--env", "SECOND=c2/token")
+    assert "c3#port would change" in store.run_variables(*options).stderr
+    options += ("--field", "PGPORT=c3#port")
+    variables = store.run_variables(*options)
+    assert (variables["TOKEN"], variables["SECOND"], variables["PGPORT"]) == ("1", "2", "5432")
 
 
 def test_run_prefix_may_end_at_another_separator(store: Store) -> None:
@@ -204,13 +212,13 @@ def test_rejected_import_names_the_line_and_writes_nothing(store: Store) -> None
 
 
 def test_export_and_import_preserve_every_value(store: Store, tmp_path: Path) -> None:
-    texts = {"A": 'it\'s "$HOME" \\n', "a b/c": PRIVATE_KEY.decode(), "EMPTY": "", "CR": "a\r\nb"}
+    texts = {"A": '"$HOME" \\n', "a b/c": PRIVATE_KEY.decode(), "EMPTY": "", "./B": "it's"}
     put(store, {f"source/{name}": value for name, value in texts.items()})
     store.command("export", "--prefix", "source", "--out", tmp_path / ".env")
     store.command("import", tmp_path / ".env", "--prefix", "from-env")
     assert folder(store, "from-env/") == texts
 
-    put(store, {"source/object": {"n": 2**70}})
+    put(store, {"source/object": {"n": 2**70}, "source/CR": "a\r\nb"})
     store.client().set_bytes("source/bytes", b"\0\xff")
     assert store.command("export", "--prefix", "source").exit_code == 2
     store.command("export", "--prefix", "source", "--out", tmp_path / "all.json")
@@ -218,16 +226,16 @@ def test_export_and_import_preserve_every_value(store: Store, tmp_path: Path) ->
     assert folder(store, "from-json/") == folder(store, "source/")
 
 
-def test_export_warns_about_exactly_the_values_that_dotenv_changes(store: Store) -> None:
-    samples = ("x${y}z", "${}", "${a:-b}", "${a\nb}", "it's ${y}", "${a:b}", "$y", "${y", "plain")
-    texts = {f"K{number}": sample for number, sample in enumerate(samples)}
-    put(store, {f"dollars/{name}": value for name, value in texts.items()})
-    result = store.command("export", "--prefix", "dollars")
-    assert dotenv_values(stream=StringIO(result.stdout), interpolate=False) == texts
-    loaded = dotenv_values(stream=StringIO(result.stdout))
-    warnings = [line for line in result.stderr.splitlines() if "dotenv" in line]
-    for name, value in texts.items():
-        assert any(f"dollars/{name}" in line for line in warnings) == (loaded[name] != value)
+@pytest.mark.parametrize("value", ['it\'s "on"', "D:\\dumps\\", "x${y}z"])
+def test_export_names_the_key_that_needs_an_escape(store: Store, value: str) -> None:
+    put(store, {"escapes/A": "plain", "escapes/B": value})
+    result = store.command("export", "--prefix", "escapes")
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert "escapes/B" in result.stderr
+
+
+def test_import_rejects_a_prefix_with_an_empty_segment(store: Store) -> None:
+    assert store.command("import", "-", "--prefix", "/stray", stdin=b"A=1").exit_code == 2
 
 
 @pytest.mark.skipif(shutil.which("sh") is None, reason="there is no POSIX shell")

@@ -10,6 +10,6 @@ run.py              starting a program with secrets
 environment.py      converting secrets to variables
 transfer.py         import and export
 secret_files.py     .env and JSON files
-foreign_formats.py  recognizing other tools' files
+foreign_formats.py  recognizing input that would be misread
 ```
 """

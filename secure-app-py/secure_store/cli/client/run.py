@@ -5,7 +5,7 @@ import os
 import click
 
 from secure_store.cli.client import folders, values
-from secure_store.cli.client.environment import to_variable_value, to_variables
+from secure_store.cli.client.environment import to_run_variables
 from secure_store.cli.client.folders import Secret
 from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE
 from secure_store.cli.program import client_options, naming, run_or_exit, warn
@@ -67,8 +67,19 @@ def run(
 
     `--prefix app` means the folder app/. If there is no such folder, it matches names such as
     app_password, but never app2/password. The name TF_VAR_region is exported unchanged, and also as
-    TF_VAR_REGION unless that is ambiguous. A variable cannot hold a binary value, so --prefix
-    leaves such a value out with a warning.
+    TF_VAR_REGION. A variable cannot hold a binary value, so --prefix leaves such a value out with a
+    warning.
+
+    With --prefix and --fields, COMMAND does not start if:
+
+    \b
+    * Two secrets with different values give the same name.
+    * A derived name, such as PORT from port, would change an inherited
+      variable. A secret that is itself called PORT replaces that variable.
+    * A name controls the loader, a shell or an interpreter, such as PATH, HOME,
+      ENV, LD_*, BASH_*, PYTHON* or NODE_OPTIONS.
+
+    To resolve that, add --env or --field for the secret. They can set any variable.
 
     \b
     secure-store run --env PGPASSWORD=app/db/password -- psql -h db
@@ -78,16 +89,18 @@ def run(
     if not (assignments or field_assignments or object_keys or prefixes):
         raise click.UsageError("--env NAME=KEY or --prefix PREFIX is required")
     selections = [*map(_parse_assignment, assignments), *map(_parse_field, field_assignments)]
+    credentials = (TOKEN_VARIABLE, SECRET_ID_VARIABLE)
+    inherited = {name: value for name, value in os.environ.items() if name not in credentials}
 
     async def read_variables(store: SecureClient) -> dict[str, str]:
-        variables: dict[str, str] = {}
+        secrets: list[Secret] = []
         for prefix in prefixes:
-            secrets = await folders.read_folder(store, prefix)
-            if not secrets and not allow_empty:
+            folder = await folders.read_folder(store, prefix)
+            if not folder and not allow_empty:
                 raise SecureError(f"{folders.describe_empty(prefix)} (or pass --allow_empty)")
-            if not secrets:
+            if not folder:
                 warn(folders.describe_empty(prefix))
-            variables |= to_variables(secrets, with_aliases=True)
+            secrets += folder
         # Each key is read once, so that all of its fields come from the same version.
         stored = {}
         for key in dict.fromkeys((*object_keys, *(key for _, key, _ in selections))):
@@ -95,17 +108,16 @@ def run(
                 stored[key] = (await store.get_json(key)).value
         for key in object_keys:
             fields = values.fields_of(stored[key]).items()
-            secrets = [Secret(name, f"{key}#{name}", value) for name, value in fields]
-            variables |= to_variables(secrets, with_aliases=True)
-        for name, key, field in selections:
-            value = stored[key] if field is None else values.select_field(key, stored[key], field)
-            variables[name] = to_variable_value(Secret(name, key, value))
-        return variables
+            secrets += (Secret(name, f"{key}#{name}", value) for name, value in fields)
+        selected = [
+            Secret(name, key, stored[key])
+            if field is None
+            else Secret(name, f"{key}#{field}", values.select_field(key, stored[key], field))
+            for name, key, field in selections
+        ]
+        return to_run_variables(secrets, selected, inherited)
 
-    secret_variables = run_or_exit(connection, read_variables)
-    credentials = (TOKEN_VARIABLE, SECRET_ID_VARIABLE)
-    inherited = {name: value for name, value in os.environ.items() if name not in credentials}
-    subprocesses.replace_process(command, inherited | secret_variables)
+    subprocesses.replace_process(command, inherited | run_or_exit(connection, read_variables))
 
 
 def _parse_assignment(text: str) -> tuple[str, str, str | None]:

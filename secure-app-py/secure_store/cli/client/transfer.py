@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 
 from secure_store.cli.client import folders, secret_files, values
-from secure_store.cli.client.environment import to_variables
+from secure_store.cli.client.environment import to_shell_variables
 from secure_store.cli.client.folders import Secret
 from secure_store.cli.client.secret_files import FileEntry, FileError
 from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
@@ -39,20 +39,23 @@ def import_(
     A key that exists gets a new version. If anything fails, nothing is written. An import holds at
     most 1,024 secrets. The file may be UTF-8 or UTF-16, with any line endings.
 
-    python-dotenv parses the lines, so quotes, `export`, comments and multi-line values work.
-    `$NAME`, `${NAME}` and `$(command)` are not expanded, and cause a warning. Base64 that is
-    wrapped over several lines needs quotes. A name that occurs twice with different values is an
-    error.
+    python-dotenv parses the lines, so quotes, `export`, comments and multi-line values work. In
+    double quotes, \\n, \\" and \\\\ are escapes. `$NAME` and `$(command)` are stored as written,
+    with a warning.
 
-    Put Windows paths in single quotes, because a backslash in double quotes starts an escape
-    sequence. Two backslashes become one even in single quotes, so write a UNC path without quotes.
+    Tools disagree about the following, so each is an error. JSON can hold every value.
 
-    Tools disagree about an unquoted value that contains ` #` or `\\n`, or has surrounding spaces,
-    so such a value causes a warning. From sops, import the output of
-    `sops -d --output-type json FILE`, which is exact.
+    \b
+    * Any other backslash in double quotes, and "C:\\new". Use single quotes.
+    * \\\\ or \\' in single quotes. Write a UNC path without quotes.
+    * ${NAME} outside single quotes.
+    * An unquoted value with a comment after it, with spaces around it, or with
+      \\n, unless it is a Windows path.
+    * Base64 that is wrapped over several lines without quotes.
+    * A name that occurs twice with different values.
 
-    A file that sops has encrypted is an error. So is a whole response of Vault, Kubernetes or AWS
-    Secrets Manager. The message explains how to extract the secrets.
+    A file that sops or dotenvx has encrypted is an error. So is a whole response of Vault,
+    Kubernetes or AWS Secrets Manager. The message explains how to extract the secrets.
 
     \b
     secure-store import .env --prefix app/production/
@@ -88,35 +91,31 @@ def import_(
 
 def _read_entries(file: str, source: str, folder: str) -> list[FileEntry]:
     """Parse a file and check its keys, or raise `ConfigError`."""
+    if has_irregular_segment(f"{folder}name"):
+        raise ConfigError(f"--prefix: {folder!r} has an empty or '.' segment: remove that segment")
     data = values.read_file(file)
     try:
         entries = secret_files.parse(data)
         for entry in entries:
-            _check_entry(entry, folder)
+            _check_key(entry, folder)
         if len(entries) > MAX_TXN_OPS:
-            line = entries[MAX_TXN_OPS].line
-            raise FileError(
-                f"line {line}: an import holds at most {MAX_TXN_OPS} secrets: split the file"
-            )
+            raise FileError(f"an import holds at most {MAX_TXN_OPS} secrets: split the file")
     except FileError as e:
         raise ConfigError(f"{source}: {e}; nothing was imported") from None
     return entries
 
 
-def _check_entry(entry: FileEntry, folder: str) -> None:
-    key = folder + entry.name
+def _check_key(entry: FileEntry, folder: str) -> None:
     try:
-        check_key(key)
+        check_key(folder + entry.name)
     except PolicyError as e:
-        raise FileError(f"line {entry.line}: the {e}") from None
-    if has_irregular_segment(key):
-        raise FileError(f"line {entry.line}: the key {key!r} has an empty or '.' segment")
+        raise FileError(f"{entry.location}the {e}") from None
 
 
 async def _describe_rejection(
     store: SecureClient, error: Refused, folder: str, entries: Sequence[FileEntry]
 ) -> str:
-    """Explain why the store rejected an import, with the line that caused it if there is one."""
+    """Explain why the store rejected an import, with the entry that caused it if there is one."""
     reason = str(error)
     index = error.body.get("index")
     if field_match := _OP_INDEX.match(str(error.body.get("field"))):
@@ -129,7 +128,7 @@ async def _describe_rejection(
         reason += ": split the file, or raise the nodes' --max_body_bytes"
     if not isinstance(index, int):
         return reason
-    return f"line {entries[index].line}: {folder}{entries[index].name}: {reason}"
+    return f"{entries[index].location}{folder}{entries[index].name}: {reason}"
 
 
 async def _find_unwritable(store: SecureClient, keys: Sequence[str]) -> int | None:
@@ -153,11 +152,14 @@ async def _find_unwritable(store: SecureClient, keys: Sequence[str]) -> int | No
 def export(
     prefix: str, file_format: str | None, out: str | None, connection: ConnectionOptions
 ) -> None:
-    """Print the secrets in a folder, in a form that `import` reads.
+    """Print the secrets in a folder. `import` reads the formats env and json.
 
-    The env format has no quoting that every reader takes literally. python-dotenv expands `${NAME}`
-    even in single quotes, unless you pass it `interpolate=False`. This command warns about each key
-    whose value python-dotenv or a shell would change.
+    The env format uses no escapes, because readers disagree about them. If a value would need one,
+    the command names its key and writes nothing. That applies to `${`, a carriage return, a doubled
+    or final backslash, and an apostrophe together with a backslash, `"`, `$` or a backtick.
+
+    The shell format rejects the names that `run` rejects because they control the loader, a shell
+    or an interpreter, such as PATH and BASH_ENV.
 
     \b
     secure-store export --prefix app/production/ --out .env
@@ -178,7 +180,7 @@ def _format_file(secrets: Sequence[Secret], file_format: str) -> str:
     if file_format == "json":
         return secret_files.format_json({secret.name: secret.value for secret in secrets})
     if file_format == "shell":
-        variables = to_variables(secrets, with_aliases=False).items()
+        variables = to_shell_variables(secrets).items()
         return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables)
     return "".join(map(_format_dotenv_line, secrets))
 
@@ -186,16 +188,7 @@ def _format_file(secrets: Sequence[Secret], file_format: str) -> str:
 def _format_dotenv_line(secret: Secret) -> str:
     if decode_binary(secret.value) is not None:
         raise ConfigError(f"{secret.key} is binary: use --format json")
-    value = values.format_value(secret.value)
     try:
-        line = secret_files.format_dotenv_line(secret.name, value)
+        return secret_files.format_dotenv_line(secret.name, values.format_value(secret.value))
     except FileError as e:
         raise ConfigError(f"{secret.key}: {e}: use --format json") from None
-    if secret_files.is_expanded_by_dotenv(value):
-        warn(
-            f"python-dotenv would expand ${{...}} in the value of {secret.key}: load the file with "
-            "interpolate=False, or use --format json"
-        )
-    if secret_files.is_expanded_by_shell(line):
-        warn(f"a shell would expand the value of {secret.key}: to source it, use --format shell")
-    return line

@@ -1,22 +1,20 @@
 """Tests of reading and writing `.env` and JSON files."""
 
 import base64
-import codecs
 import json
 import textwrap
 from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from secure_store.cli.client.secret_files import FileError, format_dotenv_line, parse
+from secure_store.cli.client.secret_files import FileError, parse
 
 DOTENV = """# A comment
 
-export PLAIN=one two # trailing comment
-SINGLE='$not ${expanded} # text'
-DOUBLE = "tab\\there"
+export PLAIN=one two
+SINGLE='$not ${expanded} # text' # trailing comment
+DOUBLE = "two\\nlines"
+SPACED = 1
 EMPTY=
 PEM="line 1
 line 2
@@ -26,7 +24,8 @@ URL=postgres://ana:p#ss@db/x?a=b
 SECRETS = {
     "PLAIN": "one two",
     "SINGLE": "$not ${expanded} # text",
-    "DOUBLE": "tab\there",
+    "DOUBLE": "two\nlines",
+    "SPACED": "1",
     "EMPTY": "",
     "PEM": "line 1\nline 2\n",
     "URL": "postgres://ana:p#ss@db/x?a=b",
@@ -44,9 +43,8 @@ def test_encoding_and_line_endings_do_not_matter(text: str, newline: str, encodi
     assert parse_values(text.replace("\n", newline).encode(encoding)) == SECRETS
 
 
-def test_concatenated_files_may_repeat_a_value() -> None:
-    data = codecs.BOM_UTF8 + b"A=1\n" + codecs.BOM_UTF8 + b"A=1\nB=2\n"
-    assert parse_values(data) == {"A": "1", "B": "2"}
+def test_name_may_repeat_its_value() -> None:
+    assert parse_values(b"A=1\nA='1'\nB=2\n\x1a") == {"A": "1", "B": "2"}
 
 
 def test_json_numbers_keep_their_digits() -> None:
@@ -55,18 +53,53 @@ def test_json_numbers_keep_their_digits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "is_reported"),
+    ("text", "value"),
     [
-        (rb'"C:\temp"', True),
-        (rb'"C:\Users\ana"', True),
-        (rb'"C:\\temp"', False),
-        (rb"'C:\temp'", False),
-        (rb"C:\temp", False),
+        (r'"C:\\temp\\new"', r"C:\temp\new"),
+        (r"'C:\temp\new'", r"C:\temp\new"),
+        (r"C:\temp\new", r"C:\temp\new"),
+        (r"\\nas\new", r"\\nas\new"),
+        (r"""  "it's \"on\"\n" # C:\temp ${A}""", 'it\'s "on"\n'),
+        ("' a # b '", " a # b "),
+        ("a#b c", "a#b c"),
+        ('"a\n\ufeffb"', "a\n\ufeffb"),
     ],
 )
-def test_windows_path_with_an_escape_sequence_is_reported(value: bytes, is_reported: bool) -> None:
-    [entry] = parse(b"DIRECTORY=" + value)
-    assert bool(entry.warning) is is_reported
+def test_undisputed_value_is_read(text: str, value: str) -> None:
+    assert parse_values(f"A={text}\n".encode()) == {"A": value}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        r'"hunter2\tz\vq"',
+        r'"hunter2\d"',
+        r'"hunter2\r"',
+        r'''"hunter2\'s"''',
+        '"hunter2\\\nmore"',
+        r'"C:\new\\hunter2"',
+        r'"C:\\hunter2\new"',
+        r"'^hunter2\\d$'",
+        r"'hunter2\'s'",
+        "${A}hunter2",
+        "hunter2${A}",
+        '"hunter2${A:-x}"',
+        "hunter2 #2",
+        " #hunter2",
+        r"BEGIN\nhunter2\n",
+        " hunter2",
+        "hunter2 ",
+        "hunter2\u00a0",
+        "'hunter2\r2'",
+        "ENC[AES256_GCM,data:hunter2]",
+        '"encrypted:hunter2"',
+    ],
+)
+@pytest.mark.parametrize("start", ["B=", "export B="])
+def test_disputed_value_is_rejected(start: str, text: str) -> None:
+    with pytest.raises(FileError, match=r"line 3: .*JSON") as error:
+        parse(f"A=1\n\n{start}{text}\n".encode())
+    assert "hunter2" not in str(error.value)
 
 
 @pytest.mark.parametrize("width", [60, 64, 76])
@@ -101,11 +134,6 @@ def test_shell_substitution_is_reported_unless_it_is_in_single_quotes(value: str
     assert [bool(entry.warning) for entry in entries] == [True, True, False, False]
 
 
-def test_reference_is_not_expanded_but_reported() -> None:
-    _, entry = parse(b"A=1\nB=${A}/x")
-    assert (bytes(entry.value), entry.warning.startswith("line 2")) == (b'"${A}/x"', True)
-
-
 @pytest.mark.parametrize(
     "data",
     [
@@ -119,10 +147,9 @@ def test_reference_is_not_expanded_but_reported() -> None:
         "A=1\n\nB=\u201chunter2\u201d\n".encode(),
         b"A=1\nB=2\n" + "C=hunter2\n".encode("utf-16-le"),
         b'{\n"A": 1,\n"B": hunter2}',
-        b'{\n"A": {"B": 1},\n"A": "hunter2"}',
-        b'{\n"A": {"B": 1,\n"B": "hunter2"}}',
         b'{\n"A": 1,\n"B": NaN}',
-        b'\n\n["hunter2"]',
+        b"A=1\n\n//B=hunter2\n",
+        "A=1\n\n\ufeffB=hunter2\n".encode(),
     ],
 )
 def test_error_names_the_line_without_quoting_it(data: bytes) -> None:
@@ -131,22 +158,16 @@ def test_error_names_the_line_without_quoting_it(data: bytes) -> None:
     assert "hunter2" not in str(error.value)
 
 
-@pytest.mark.parametrize("data", [b"", b"# only a comment\n", b"{}"])
-def test_file_without_secrets_is_rejected(data: bytes) -> None:
-    with pytest.raises(FileError):
+@pytest.mark.parametrize("data", [b'{"B": {"C": 1}, "B": 2}', b'{"A": {"B": 1, "B": 2}}'])
+def test_duplicate_json_member_is_rejected(data: bytes) -> None:
+    with pytest.raises(FileError, match="'B'"):
         parse(data)
 
 
-@given(st.sampled_from(["A", "a b", "#x", "export", "[x]"]), st.text("an'\"\\\r\n $#`\ufeff\u201c"))
-def test_exported_line_is_read_back_unchanged(name: str, value: str) -> None:
-    assert parse_values(format_dotenv_line(name, value).encode()) == {name: value}
-
-
-@pytest.mark.parametrize("value", [r"BEGIN\nhunter2\n", "hunter2 #2", " hunter2", "hunter2 "])
-def test_unquoted_value_that_sops_reads_differently_is_reported(value: str) -> None:
-    entries = parse(f"A={value}\r\nB='{value}' # Note\r\nC=a#b c\r\nD = 1\r\nE=\r\n".encode())
-    assert [bool(entry.warning) for entry in entries] == [True, False, False, False, False]
-    assert "hunter2" not in entries[0].warning
+@pytest.mark.parametrize("data", [b"", b"# only a comment\n", b"{}", b'["a"]'])
+def test_file_without_secrets_is_rejected(data: bytes) -> None:
+    with pytest.raises(FileError):
+        parse(data)
 
 
 @pytest.mark.parametrize(
