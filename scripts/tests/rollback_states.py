@@ -180,11 +180,14 @@ class CacheFiles:
 class StoreFiles:
     """An audit entry of 100 kB, and archived audit logs with the number of their last segment.
 
+    There is also a Terraform state that is small, but is stored in chunks because of its depth.
+
     The store must have no other traffic. If a node starts a new segment while an `audit` command
     of 0.7.0 reads the log, the command reports a gap.
     """
 
     KEYS = tuple(f"long/{number:x<200}" for number in range(500))
+    DEEP_STATE = '{"version": 4, "outputs": ' + "[" * 100 + "]" * 100 + "}"
 
     async def audit(self, cluster: Cluster, version: str | None, index: int, *flags: str) -> str:
         data_dir = f"--data_dir={cluster.views[index].data_dir}"
@@ -203,12 +206,15 @@ class StoreFiles:
         # Other entries must follow this one, because 0.7.0 cannot find the end of a log otherwise.
         operations = [{"op": "set", "key": key, "value": 1} for key in self.KEYS]
         await send(cluster, 0, "/txn", {"ops": operations})
+        await send(cluster, 0, "/terraform/deep", json.loads(self.DEEP_STATE))
         for index in range(2):
             await until(partial(is_archived, index), "an archived segment", timeout_s=60)
 
     async def check(self, cluster: Cluster, version: str | None) -> None:
         for index in range(2):
             assert (await send(cluster, index, f"/get?key={self.KEYS[-1]}"))["value"] == 1
+            state = await send(cluster, index, "/get?key=terraform/deep")
+            assert state["value"] == json.loads(self.DEEP_STATE)
             await self.audit(cluster, version, index, "archive", f"--to=archive{index}")
             for flags in ([], [f"--audit_file=archive{index}/audit.log"]):
                 assert "ok: " in await self.audit(cluster, version, index, "verify", *flags)

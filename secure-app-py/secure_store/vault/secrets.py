@@ -12,6 +12,7 @@ listed among its versions.
 """
 
 import asyncio
+import json
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -141,7 +142,10 @@ async def subkeys(request: RequestContext) -> Response:
 
 
 def _subkeys(text: bytes, depth: int) -> bytes:
-    return encode_json(_field_names(msgspec.json.decode(text), depth))
+    try:
+        return encode_json(_field_names(json.loads(text, parse_int=str), depth))
+    except RecursionError:  # Only a Terraform state can be this deep.
+        raise ApiError(400, "the secret is nested too deeply: set depth to at most 64") from None
 
 
 async def _read(request: RequestContext, template: bytes, *, names_only: bool = False) -> Response:

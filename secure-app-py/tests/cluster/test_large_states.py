@@ -148,6 +148,15 @@ def test_terraform_saves_a_deeply_nested_state(store: Store, tmp_path: Path) -> 
     assert store.send("GET", "/v1/secret/data/terraform/deep").json["data"]["data"] == state
 
 
+def test_vault_api_lists_the_field_names_of_a_deep_state(store: Store) -> None:
+    state = b'{"version":4,"a":%s1e400%s}' % (b'{"a":' * 2000, b"}" * 2000)
+    assert store.send("POST", "/terraform/deep", state).status == 200
+    path = "/v1/secret/subkeys/terraform/deep"
+    assert store.send("GET", path).status == 400
+    names = store.send("GET", f"{path}?depth=2").json["data"]["subkeys"]
+    assert names == {"version": None, "a": {"a": None}}
+
+
 def test_quarantine_prints_a_lost_large_state(store: Store) -> None:
     cluster, state = store.cluster, make_state(2 * MIB)
     cluster.kill(1)
