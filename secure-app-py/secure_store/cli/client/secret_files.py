@@ -21,6 +21,7 @@ from secure_store.cli.client.foreign_formats import (
 )
 from secure_store.vendor.nodekit.formats import encoding, strict_json
 
+_LINE_ENDING = re.compile(r"\r\n?|\n")
 _PLAIN_NAME = re.compile(r"[\w.:@+-]+(/[\w.:@+-]+)*")
 # What a shell expands outside single quotes, but python-dotenv and Node's dotenv do not.
 _SHELL_EXPANSION = re.compile(r"\$[A-Za-z_(]|`[^`]+`")
@@ -33,7 +34,8 @@ _DISPUTED_VALUES = {
         r"has \\ or \' in single quotes, which only some tools unescape: write it without quotes"
     ),
     r'\s*"([^"\\]|\\[n"\\])*\\[^n"\\]': (
-        r"has a backslash in double quotes that is not part of \n, \" or \\: use single quotes"
+        r"has a backslash in double quotes that is not part of \n, \" or \\: use single quotes to "
+        "keep the text"
     ),
     r'\s*"[A-Za-z]:(\\\\[^"\\]*)*\\n': (
         r"is a Windows path whose \n would become a line break: use single quotes"
@@ -42,20 +44,17 @@ _DISPUTED_VALUES = {
         "contains ${...}, which only some tools expand: write the value out, or use single quotes "
         "to keep the text"
     ),
-    # For sops and Docker, an unquoted value is the whole rest of the line.
-    r"""(?!\s*['"]).*\s#""": (
-        "is followed by #, which only some tools take for a comment: put the value in quotes"
-    ),
     # sops writes a line break as \n, but a Windows path means the two characters.
     r"""(?!\s*(['"]|[A-Za-z]:\\|\\\\)).*\\n""": (
         r"contains \n: use double quotes for a line break, or single quotes to keep the text"
     ),
 }
 # What would need an escape in each kind of quotes, for a dotenv library or a shell. The libraries
-# also convert line endings, and python-dotenv expands `${...}` in any quotes.
+# also convert line endings, python-dotenv expands `${...}` in any quotes, and `parse` rejects a
+# byte order mark.
 _UNSAFE_IN_QUOTES = {
-    "'": re.compile(r"[\0\r]|\\(\\|\Z)|\$\{"),
-    '"': re.compile(r'[\0\r\\"$`]'),
+    "'": re.compile(r"[\0\r\ufeff]|\\(\\|\Z)|\$\{"),
+    '"': re.compile(r'[\0\r\ufeff\\"$`]'),
 }
 
 
@@ -108,17 +107,18 @@ def _parse_json(text: str) -> list[FileEntry]:
 
 
 def _parse_dotenv(text: str) -> Iterator[FileEntry]:
-    stream = io.StringIO(text, newline=None)
-    lines = ["", *stream.getvalue().split("\n")]
-    for binding in parse_stream(stream):
+    lines, endings = ["", *_LINE_ENDING.split(text)], ["", *_LINE_ENDING.findall(text)]
+    for binding in parse_stream(io.StringIO(text, newline=None)):
         if binding.error or binding.key is not None:  # Anything else is a comment or is blank.
             source = binding.original.string.strip("\n").lstrip()
             # The parser counts the blank lines before an assignment as part of it.
             line = binding.original.line + binding.original.string.partition(source)[0].count("\n")
-            if "\n" in source and isinstance(stream.newlines, tuple):
+            # A carriage return in quotes is dropped, which is right only if it is a line ending.
+            own_endings = endings[line : line + source.count("\n") + 1]
+            if any(ending not in ("\n", own_endings[-1]) for ending in own_endings):
                 raise FileError(
-                    f"line {line}: the value's line breaks are ambiguous, because the file mixes "
-                    f"line endings: save it with one kind. {_USE_JSON}"
+                    f"line {line}: a carriage return may belong to the value, because the line "
+                    f"endings differ: save the file with one kind. {_USE_JSON}"
                 )
             if is_stray_base64(lines[line - 1], lines[line].strip()):
                 raise FileError(
@@ -131,7 +131,7 @@ def _parse_dotenv(text: str) -> Iterator[FileEntry]:
 def _to_entry(binding: Binding, source: str, line: int) -> FileEntry:
     name, value = binding.key, binding.value
     left, _, right = source.partition("=")
-    if "\0" in source or "\ufeff" in left:
+    if "\0" in source or "\ufeff" in source:
         raise FileError(
             f"line {line}: it contains NUL or a byte order mark, as if files had been joined: "
             "import each file separately"
@@ -150,11 +150,12 @@ def _to_entry(binding: Binding, source: str, line: int) -> FileEntry:
         if re.match(pattern, right, re.DOTALL):
             raise FileError(f"{subject} {problem}. {_USE_JSON}")
     quote = right.lstrip()[:1]
-    # In `NAME = value`, the first spaces are clearly layout.
-    if quote not in ("'", '"') and value != (right.lstrip() if left[-1].isspace() else right):
+    # For sops and Docker, the value is the whole rest of the line. They accept neither `export`
+    # nor a space before the `=`, so only tools that agree with python-dotenv read such a line.
+    if left == name and quote not in ("'", '"') and value != right:
         raise FileError(
-            f"{subject} has spaces around it, which only some tools remove: remove them, or put "
-            f"the value in quotes. {_USE_JSON}"
+            f"{subject} has a comment or spaces beside it, which some tools take for part of the "
+            f"value: remove them, or put the value in quotes. {_USE_JSON}"
         )
     is_expanded = quote != "'" and _SHELL_EXPANSION.search(value)
     warning = f"{subject} is stored as written, without expanding variables or commands"

@@ -49,8 +49,8 @@ def import_(
     * Any other backslash in double quotes, and "C:\\new". Use single quotes.
     * \\\\ or \\' in single quotes. Write a UNC path without quotes.
     * ${NAME} outside single quotes.
-    * An unquoted value with a comment after it, with spaces around it, or with
-      \\n, unless it is a Windows path.
+    * A comment or spaces beside an unquoted value, except after `export`.
+    * \\n in an unquoted value, unless that is a Windows path.
     * Base64 that is wrapped over several lines without quotes.
     * A name that occurs twice with different values.
 

@@ -11,7 +11,7 @@ from secure_store.cli.client.secret_files import FileError, parse
 
 DOTENV = """# A comment
 
-export PLAIN=one two
+export PLAIN=one two # trailing comment
 SINGLE='$not ${expanded} # text' # trailing comment
 DOUBLE = "two\\nlines"
 SPACED = 1
@@ -62,7 +62,7 @@ def test_json_numbers_keep_their_digits() -> None:
         (r"""  "it's \"on\"\n" # C:\temp ${A}""", 'it\'s "on"\n'),
         ("' a # b '", " a # b "),
         ("a#b c", "a#b c"),
-        ('"a\n\ufeffb"', "a\n\ufeffb"),
+        ('"a\nb"\r', "a\nb"),
     ],
 )
 def test_undisputed_value_is_read(text: str, value: str) -> None:
@@ -95,10 +95,9 @@ def test_undisputed_value_is_read(text: str, value: str) -> None:
         '"encrypted:hunter2"',
     ],
 )
-@pytest.mark.parametrize("start", ["B=", "export B="])
-def test_disputed_value_is_rejected(start: str, text: str) -> None:
+def test_disputed_value_is_rejected(text: str) -> None:
     with pytest.raises(FileError, match=r"line 3: .*JSON") as error:
-        parse(f"A=1\n\n{start}{text}\n".encode())
+        parse(f"A=1\n\nB={text}\n".encode())
     assert "hunter2" not in str(error.value)
 
 
@@ -148,6 +147,7 @@ def test_shell_substitution_is_reported_unless_it_is_in_single_quotes(value: str
         b"A=1\nB=2\n" + "C=hunter2\n".encode("utf-16-le"),
         b'{\n"A": 1,\n"B": hunter2}',
         b'{\n"A": 1,\n"B": NaN}',
+        "A=1\n\nB=hunter2\ufeffC=3\n".encode(),
         b"A=1\n\n//B=hunter2\n",
         "A=1\n\n\ufeffB=hunter2\n".encode(),
     ],
