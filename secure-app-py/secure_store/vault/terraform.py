@@ -129,30 +129,23 @@ async def write(request: RequestContext) -> Response:
     is_unlock_address = request.path_params["name"].endswith("/unlock")
     if is_unlock_address and not request.body:
         return await unlock(request)
-    if len(request.body) > MAX_VALUE_BYTES:
-        return await _write_large_state(request)
-    document = await run_offloaded(_decode_document, request.body)
-    if document.is_state:
-        key = _authorize(request, "write", _state_key(request))
-        return await _store_state(request, key, *await run_offloaded(_prepare_state, request.body))
+    is_large = len(request.body) > MAX_VALUE_BYTES  # Only a state can be that large.
+    if is_large or (document := await run_offloaded(_decode_document, request.body)).is_state:
+        return await _write_state(request, is_large=is_large)
     if document.ID is None:
         raise _not_a_state_error()
     return await (unlock(request) if is_unlock_address else lock(request))
 
 
-async def _write_large_state(request: RequestContext) -> Response:
+async def _write_state(request: RequestContext, *, is_large: bool) -> Response:
     key = _authorize(request, "write", _state_key(request))
-    prepare = partial(_prepare_state, request.body)
-    loop = asyncio.get_running_loop()
-    data, is_compressed = await loop.run_in_executor(
-        _state_worker.thread, _state_worker.run, prepare
+    data, is_compressed = await (
+        asyncio.get_running_loop().run_in_executor(
+            _state_worker.thread, _state_worker.run, partial(_prepare_state, request.body)
+        )
+        if is_large
+        else run_offloaded(_prepare_state, request.body)
     )
-    return await _store_state(request, key, data, is_compressed)
-
-
-async def _store_state(
-    request: RequestContext, key: str, data: bytes, is_compressed: bool
-) -> Response:
     if not is_compressed:
         return await _change_state(request, key, SetOp(key, data))
     return await _change_state(request, key, *await large_values.upload(request.service, key, data))

@@ -157,11 +157,12 @@ def _to_entry(binding: Binding, source: str, line: int) -> FileEntry:
             f"{subject} has a comment or spaces beside it, which some tools take for part of the "
             f"value: remove them, or put the value in quotes. {_USE_JSON}"
         )
-    is_expanded = quote != "'" and _SHELL_EXPANSION.search(value)
-    warning = f"{subject} is stored as written, without expanding variables or commands"
-    return FileEntry(
-        name, msgspec.Raw(msgspec.json.encode(value)), line, warning if is_expanded else ""
+    warning = (
+        f"{subject} is stored as written, without expanding variables or commands"
+        if quote != "'" and _SHELL_EXPANSION.search(value)
+        else ""
     )
+    return FileEntry(name, msgspec.Raw(msgspec.json.encode(value)), line, warning)
 
 
 def format_json(secrets: Mapping[str, msgspec.Raw]) -> str:
@@ -170,7 +171,7 @@ def format_json(secrets: Mapping[str, msgspec.Raw]) -> str:
 
 
 def format_dotenv_line(name: str, value: str) -> str:
-    """Return a `.env` line whose value every reader takes literally, or raise `FileError`."""
+    """Return a `.env` line whose value needs no escape, or raise `FileError`."""
     quote = '"' if "'" in value else "'"
     if "'" in name or "=" in name or not name:
         raise FileError("a .env file cannot hold this name")

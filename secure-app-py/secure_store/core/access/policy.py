@@ -177,18 +177,17 @@ def find_deciding_rule(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | No
 
 
 def find_effective_rule(rules: Sequence[Rule], verb: Verb, key: str) -> Rule | None:
-    """Return the one of the `effective_rules` that decides a request, or None if none matches.
+    """Return the rule that decides a request, or None if no rule matches.
 
-    An allow rule that decides the key as written must also be more specific than every deny rule
-    that matches the normalized key.
+    `rules` must come from `effective_rules`. An allow rule that decides the key as written must
+    also be more specific than every deny rule that matches the normalized key.
 
     This scans all rules. Request handling uses the faster `PolicySet`.
     """
     rule = find_deciding_rule(rules, verb, key)
     if rule is None or rule.effect is Effect.DENY:
         return rule
-    denials = (each for each in rules if each.effect is Effect.DENY)
-    denial = find_deciding_rule(denials, verb, normalize(key))
+    denial = find_deciding_rule((r for r in rules if r.effect is Effect.DENY), verb, normalize(key))
     if denial and specificity(denial.pattern) <= specificity(normalize(rule.pattern)):
         return denial
     return rule
