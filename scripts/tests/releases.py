@@ -151,7 +151,7 @@ async def send(
             )
             if not redirect:
                 assert reply.status == status if status else reply.status < 300, reply
-                return (None if reply.status == 204 else reply.json,)
+                return (reply.json if reply.body else None,)
             index = next(i for i, url in enumerate(cluster.urls) if str(redirect).startswith(url))
         return None
 

@@ -29,7 +29,7 @@ _USE_JSON = "Alternatively, import JSON, which is exact"
 # Each pattern matches the text after the `=` of a line on which readers disagree.
 _DISPUTED_VALUES = {
     # Word processors replace straight quotes, and Node's dotenv also accepts backticks.
-    r"\s*[\u2018-\u201e`].*[\u2018-\u201e`]\s*\Z": "needs straight quotes (\" or ')",
+    r"\s*[\u2018-\u201e`]": "needs straight quotes (\" or ')",
     r"\s*'([^'\\]|\\[^'\\])*\\['\\]": (
         r"has \\ or \' in single quotes, which only some tools unescape: write it without quotes"
     ),

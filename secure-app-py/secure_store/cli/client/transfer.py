@@ -97,19 +97,15 @@ def _read_entries(file: str, source: str, folder: str) -> list[FileEntry]:
     try:
         entries = secret_files.parse(data)
         for entry in entries:
-            _check_key(entry, folder)
+            try:
+                check_key(folder + entry.name)
+            except PolicyError as e:
+                raise FileError(f"{entry.location}the {e}") from None
         if len(entries) > MAX_TXN_OPS:
             raise FileError(f"an import holds at most {MAX_TXN_OPS} secrets: split the file")
     except FileError as e:
         raise ConfigError(f"{source}: {e}; nothing was imported") from None
     return entries
-
-
-def _check_key(entry: FileEntry, folder: str) -> None:
-    try:
-        check_key(folder + entry.name)
-    except PolicyError as e:
-        raise FileError(f"{entry.location}the {e}") from None
 
 
 async def _describe_rejection(

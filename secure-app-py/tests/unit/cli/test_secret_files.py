@@ -81,6 +81,7 @@ def test_undisputed_value_is_read(text: str, value: str) -> None:
         r'"C:\\hunter2\new"',
         r"'^hunter2\\d$'",
         r"'hunter2\'s'",
+        "`hunter2\nC=`",
         "${A}hunter2",
         "hunter2${A}",
         '"hunter2${A:-x}"',
