@@ -20,6 +20,7 @@ The rest of the package covers these topics:
   `node/partition/takeover.py`
 * Consumer leases and lost deliveries: `core/delivery/leasing.py`,
   `node/partition/lease_sharing.py`, `core/delivery/revocations.py`
+* Delays and expiry: `core/delivery/lifetimes.py`, `core/delivery/retention.py`
 * Deduplication and dead letters: `core/delivery/dedupe.py`, `node/partition/dead_letters.py`
 * Topics: `core/delivery/topics.py`, `node/topics/publishing.py`, `node/partition/purging.py`,
   `node/partition/queue_keeper.py`

@@ -17,6 +17,7 @@ from message_queue.core.delivery.results import (
     AckVerdicts,
     AllAcked,
     Configured,
+    DelayTooLong,
     InvalidField,
     LeaseVerdict,
     MissingReceipt,
@@ -215,6 +216,16 @@ def _render_rejection(rejection: Rejection) -> Response:
         case InvalidField():
             details = {name: text for name, text in asdict(rejection).items() if text is not None}
             return error_response(400, "Invalid field", **details)
+        case DelayTooLong(delay_ms, lifetime_ms, lifetime):
+            detail = (
+                f"The message would expire before it is due, because a delay of {delay_ms} ms is "
+                f"not shorter than {lifetime.value}, which is {lifetime_ms} ms. Use a shorter "
+                "delay, or keep messages longer"
+            )
+            max_delay_ms = max(0, lifetime_ms - 1)
+            return error_response(
+                400, "Invalid field", field="delay_ms", detail=detail, max_delay_ms=max_delay_ms
+            )
         case MissingReceipt(partition, lsn):
             id_text = message_id(partition, lsn)
             return error_response(

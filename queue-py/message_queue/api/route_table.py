@@ -139,7 +139,9 @@ def route_table(handlers: Handlers) -> tuple[Route, ...]:
             description="Ends the lease as a failed attempt. After `max_deliveries` attempts, "
             "the message becomes a dead letter. A message with a group does so only if that "
             "setting has been set. The `reason` is lost if the queue's owner changes before the "
-            "message moves. The SQS API neither sets nor shows it.",
+            "message moves. The SQS API neither sets nor shows it.\n\n"
+            "If the message would expire during the delay, the status is 400 and the lease "
+            "continues. The error's `max_delay_ms` is the longest possible delay.",
             body_example={"message_id": "b-1a2b3c4d000400-1-1604", "receipt": "1024.1"},
         ),
         Route(

@@ -69,7 +69,8 @@ class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
         headers: Metadata for consumers and for the filters of topics. The values must be JSON
             scalars. Example: {"kind": "image"}
-        delay_ms: How long the message stays invisible to consumers. Example: 0
+        delay_ms: How long the message stays invisible to consumers. It must be less than `ttl_ms`
+            and, in a produce, than the queue's `retention_ms`. Example: 0
         priority: Messages with a higher priority are delivered first. Example: 0
         ttl_ms: How long the message is kept before it expires. Example: 3600000
         dedupe_id: An idempotency key. A message that repeats it within 5 minutes is not stored.
@@ -94,7 +95,8 @@ class MessagesBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
         headers: Metadata for consumers and for the filters of topics. The values must be JSON
             scalars. Example: {"kind": "image"}
-        delay_ms: How long the message stays invisible to consumers. Example: 0
+        delay_ms: How long the message stays invisible to consumers. It must be less than `ttl_ms`
+            and, in a produce, than the queue's `retention_ms`. Example: 0
         priority: Messages with a higher priority are delivered first. Example: 0
         ttl_ms: How long the message is kept before it expires. Example: 3600000
         dedupe_id: An idempotency key. A message that repeats it within 5 minutes is not stored.

@@ -53,7 +53,7 @@ _message_options = combine_options(
         "--ttl",
         "ttl",
         type=Seconds(0.001),
-        help="Seconds after which the message expires.",
+        help="Seconds after which the message expires. This includes the delay.",
     ),
     click.option(
         "--priority",

@@ -9,6 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from message_queue.core.delivery.lifetimes import expiry_ms
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import (
     MAX_DELAY_MS,
@@ -108,14 +109,15 @@ class MessageRecord(_Record, frozen=True, tag="message"):
 
     def to_message(self, wall_ms: int) -> NewMessage | None:
         """Return the message to store at the time `wall_ms`, or None if it has expired."""
-        if 0 < self.expires_ms <= wall_ms:
+        expires_ms = expiry_ms(self.enqueued_ms, self.expires_ms, self.deliver_ms)
+        if 0 < expires_ms <= wall_ms:
             return None
         provenance = (self.origin or "").strip()[1:-1].strip()  # The fields without the braces.
         return NewMessage(
             self.body.encode(),
             delay_ms=min(max(0, self.deliver_ms - wall_ms), MAX_DELAY_MS),
             priority=self.priority,
-            ttl_ms=min(max(0, self.expires_ms - wall_ms), MAX_LIFETIME_MS),
+            ttl_ms=min(max(0, expires_ms - wall_ms), MAX_LIFETIME_MS),
             group_id=self.group_id,
             wall_ms=self.enqueued_ms,
             age_ms=0 if self.pending else None,

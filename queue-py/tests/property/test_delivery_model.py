@@ -90,9 +90,13 @@ class Model:
                 message.state = "settling"
                 self.expected_removals.append((message.lsn, RemovalReason.EXPIRED))
 
-    def requeue(self, message: ModelMessage, now: int, delay: int = 0) -> None:
+    def is_last(self, message: ModelMessage) -> bool:
+        """Return whether a message is leased for its last attempt."""
         limit = self.max_deliveries[message.queue]
-        if limit is not None and message.attempt >= limit:
+        return message.state == "leased" and limit is not None and message.attempt >= limit
+
+    def requeue(self, message: ModelMessage, now: int, delay: int = 0) -> None:
+        if self.is_last(message):
             message.state = "settling"
             self.expected_removals.append((message.lsn, RemovalReason.EXHAUSTED))
         else:
@@ -293,6 +297,9 @@ class DeliveryMachine(RuleBasedStateMachine):
             assert verdict is Verdict.SETTLING
         elif receipt.attempt < message.deliveries:
             assert verdict is Verdict.OVERTAKEN
+        elif delay and 0 < message.expires <= self.now + delay and not self.model.is_last(message):
+            is_repeated = message.state == "delayed" or not message.due
+            assert verdict is (Verdict.DONE if is_repeated else Verdict.TOO_LONG)
         else:
             assert verdict is Verdict.DONE
             if message.state == "leased":

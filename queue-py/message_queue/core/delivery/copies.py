@@ -9,7 +9,7 @@ only labels it in a standard SQS queue. In any other queue, it orders the copy i
 because the native API's consumers rely on that.
 
 A copy's delay, TTL and retention all count from the publish, so the time that it spends in the
-topic's log extends none of them.
+topic's log extends none of them. `lifetimes` has the rule for a delay that outlasts the copy.
 
 A full queue skips expired copies without needing space, so its retention also bounds the topic's
 log. Converting the retention into a TTL would cost an entry in memory for every copy.
@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from message_queue.core.delivery.lifetimes import expiry_ms
 from message_queue.core.delivery.message import Settings, is_fifo
 from message_queue.core.operations import NewMessage, Subscription
 
@@ -30,7 +31,11 @@ SEPARATOR: Final = "\0"
 GROUP_HEADER: Final = "AWS.MessageGroupId"
 """The header that holds an SQS or SNS group ID. Only `group_id` affects the order of delivery."""
 AGE_STEP_MS: Final = 100
-"""A copy's age is rounded down to a multiple of this, so that copies can share their metadata."""
+"""A copy's age is rounded down to a multiple of this, so that copies can share their metadata.
+
+A delayed copy keeps its exact age. Otherwise a delay as long as the retention would seem to end a
+few milliseconds before it, and the copy would expire before a consumer could receive it.
+"""
 _headers_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
@@ -68,7 +73,8 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
         """
         message = self.envelope if options.envelope and self.envelope else self.message
         age_ms = max(0, now_ms - self.published_ms)
-        if 0 < message.ttl_ms <= age_ms:
+        ttl_ms = expiry_ms(0, message.ttl_ms, message.delay_ms)
+        if 0 < ttl_ms <= age_ms:
             return None
         if self.provisional_id and message is self.envelope:
             final_id = publication_id(entry_id).encode()
@@ -80,10 +86,10 @@ class LoggedMessage(Struct, frozen=True, array_like=True):
         return replace(
             message,
             delay_ms=max(0, message.delay_ms - age_ms),
-            ttl_ms=max(0, message.ttl_ms - age_ms),
+            ttl_ms=max(0, ttl_ms - age_ms),
             dedupe_id=None,
             provenance=b'"topic":' + msgspec.json.encode(topic),
-            age_ms=age_ms - age_ms % AGE_STEP_MS,
+            age_ms=age_ms if message.delay_ms else age_ms - age_ms % AGE_STEP_MS,
         )
 
 
@@ -91,22 +97,21 @@ logged_message_decoder: Final = msgspec.msgpack.Decoder(LoggedMessage)
 
 
 def admit(message: NewMessage, queue: str, settings: Settings, wall_ms: int) -> NewMessage | None:
-    """Apply a queue's settings to a copy. Return None if the copy is older than the retention.
+    """Apply a queue's settings to a copy. Return None if the retention has expired it.
 
     A restored message that was already in its queue is not a copy, and is returned unchanged.
     """
     age_ms = message.age_ms
     if age_ms is None:
         return message
-    if settings.retention_ms is not None and settings.retention_ms <= age_ms:
-        return None
     if settings.follows_sqs and not is_fifo(queue) and message.group_id and _sns_group(message):
         message = replace(message, group_id=None)
-    if message.wall_ms:
-        # A restore starts the retention of a pending copy again, but not its delay.
-        age_ms = max(0, wall_ms - message.wall_ms)
-    delay_ms = settings.delay_ms - age_ms
-    return replace(message, delay_ms=delay_ms) if delay_ms > message.delay_ms else message
+    # A restore starts the retention of a pending copy again, but not its delay.
+    elapsed_ms = max(0, wall_ms - message.wall_ms) if message.wall_ms else age_ms
+    if (delay_ms := settings.delay_ms - elapsed_ms) > message.delay_ms:
+        return replace(message, delay_ms=delay_ms)
+    is_too_old = settings.retention_ms is not None and settings.retention_ms <= age_ms
+    return None if is_too_old and not message.delay_ms else message
 
 
 def publication_id(entry_id: str) -> str:

@@ -209,18 +209,25 @@ class Leases:
     def nack(
         self, lsn: int, receipt: Receipt, delay_ms: int, now_ms: int, reason: str = ""
     ) -> Verdict:
-        """Return a message to its queue, to be delivered again after `delay_ms`."""
+        """Return a message to its queue, to be delivered again after `delay_ms`.
+
+        If the message would expire during that delay, change nothing and return TOO_LONG.
+        """
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
             return entry
         queue = self._table.by_name[entry.queue]
+        is_last_attempt = entry.state is LEASED and queue.is_exhausted(entry)
+        if delay_ms and not is_last_attempt and queue.is_expired(entry, now_ms + delay_ms):
+            # A retry of a nack that was accepted must not be rejected.
+            return DONE if entry.is_returned else Verdict.TOO_LONG
         entry.nack_reason = reason or entry.nack_reason
         if entry.state is LEASED:
             queue.activity.failed += 1
             queue.activity.nacked_ms = now_ms
             queue.activity.record_settled(entry.ticket, entry.leased_ms)
             queue.activity.update(now_ms)
-        if entry.state is LEASED and queue.is_exhausted(entry):
+        if is_last_attempt:
             self._table.begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):
             entry.suspect = False  # A nack shows that the consumer did not crash.

@@ -31,6 +31,7 @@ from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_k
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
+from message_queue.core.delivery.lifetimes import check_delays
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     EXHAUSTED,
@@ -40,6 +41,7 @@ from message_queue.core.delivery.message import (
     MessageEntry,
     MessageMeta,
     Settings,
+    Verdict,
     build_entry,
     decode_meta,
     default_settings,
@@ -60,8 +62,10 @@ from message_queue.core.delivery.proposals import (
 from message_queue.core.delivery.queue_table import ENTRY_BYTES, SLICE_SIZE
 from message_queue.core.delivery.results import (
     Configured,
+    DelayTooLong,
     InvalidField,
     LeaseVerdict,
+    Lifetime,
     MissingReceipt,
     NoSuchQueue,
     Outcome,
@@ -76,6 +80,7 @@ from message_queue.core.operations import (
     Configure,
     Extend,
     Nack,
+    NewMessage,
     Produce,
     Purge,
     Settle,
@@ -273,6 +278,13 @@ class PartitionMachine:
         self.storing_bytes += size
         return None
 
+    def check_delays(
+        self, queue: str, messages: Iterable[NewMessage], now_ms: int
+    ) -> DelayTooLong | None:
+        """Return a rejection if one of a client's messages would expire before it is due."""
+        retention_ms = self.queues.table.settings(queue).retention_ms
+        return check_delays(messages, queue, retention_ms, self.dedupe_window, now_ms)
+
     def free_slots(self, queue: str) -> int:
         """Return the number of messages that one more produce may add to a queue."""
         limit = self.queues.table.settings(queue).max_length
@@ -291,7 +303,7 @@ class PartitionMachine:
         self.batched += len(settling) - 1  # One operation may combine several clients' acks.
         return None
 
-    def nack(self, op: Nack, now_ms: int) -> LeaseVerdict | MissingReceipt:
+    def nack(self, op: Nack, now_ms: int) -> LeaseVerdict | MissingReceipt | DelayTooLong:
         """Return a leased message to its queue."""
         if op.receipt is None:
             return MissingReceipt(op.partition, op.lsn)
@@ -300,6 +312,10 @@ class PartitionMachine:
             verdict = self.queues.leases.release(lsn, receipt, now_ms)
         else:
             verdict = self.queues.leases.nack(lsn, receipt, op.delay_ms, now_ms, op.reason)
+        if verdict is Verdict.TOO_LONG:
+            entry = self.queues.table.entries[lsn]
+            remaining_ms = self.queues.table.by_name[entry.queue].expires_ms(entry) - now_ms
+            return DelayTooLong(op.delay_ms, max(0, remaining_ms), Lifetime.REMAINING)
         self.collect()
         return LeaseVerdict(op, verdict)
 

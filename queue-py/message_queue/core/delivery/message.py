@@ -205,7 +205,7 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     ready_at_ms: int = 0
     """When the delay that the producer requested ends, or 0 if there is none."""
     expires_ms: int = 0
-    """When the message's TTL ends, or 0 if it has none. The queue's retention applies as well."""
+    """When the message's TTL ends, or 0 if it has none. See also `QueueState.expires_ms`."""
 
     state: State = GONE
     """The delivery state. It changes only as `TRANSITIONS` allows."""
@@ -244,6 +244,11 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """Whether the last allowed lease has expired, so that the next consume dead-letters it."""
     move: Move = Move.NONE
     """The progress of a move to another queue, or NONE if the message is not being moved."""
+    restarted_ms: int = 0
+    """The end of the last nack's delay that has outlasted the message's lifetime, or 0 if none has.
+
+    The lifetime then counts from this time (see `lifetimes`).
+    """
     nack_reason: str = ""
     """The last reason that a nack has given in this epoch, or ""."""
 
@@ -251,6 +256,11 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     def counted_attempts(self) -> int:
         """The attempt number that consumers see and that is compared with `max_deliveries`."""
         return self.attempt - self.unseen
+
+    @property
+    def is_returned(self) -> bool:
+        """Whether the last consumer has returned the message, as opposed to losing its lease."""
+        return self.state is DELAYED or (self.attempt > 0 and not self.due_ms)
 
     def mark_returned(self) -> None:
         """Record that the consumer returned the message before its lease expired."""
@@ -298,7 +308,7 @@ class Verdict(StrEnum):
     NOT_LEASED = "not leased"
     """There is no lease to extend, for example because the consumer returned the message."""
     TOO_LONG = "too long"
-    """The extension would make the lease longer than `MAX_LEASE_MS`."""
+    """The lease would exceed `MAX_LEASE_MS`, or the nack's delay would outlast the message."""
 
 
 DONE: Final = Verdict.DONE

@@ -234,6 +234,10 @@ class PartitionQueues:
                     self.leases.expire_batch(batch, now_ms)
                 continue
             queue = self.table.by_name[entry.queue]
+            if entry.state is DELAYED and queue.is_expired(entry, entry.due_ms):
+                # The retention was shortened after a nack, or a leader of 0.8.0 accepted its delay.
+                entry.restarted_ms = entry.due_ms
+                self.table.timers.add(queue.expires_ms(entry), lsn)
             if entry.state is DELAYED and entry.due_ms <= now_ms:
                 entry.due_ms = 0
                 self.dispatcher.make_ready(queue, entry, now_ms)

@@ -10,6 +10,7 @@ from message_queue.core.delivery.backlog import (
     Backlog,
     ReadyList,
 )
+from message_queue.core.delivery.lifetimes import expiry_ms
 from message_queue.core.delivery.message import (
     BEHIND,
     DEAD_SUFFIX,
@@ -191,15 +192,18 @@ class QueueState:
 
     def expires_ms(self, entry: MessageEntry) -> int:
         """Return when an entry expires by its TTL or the queue's retention, or 0 for never."""
-        if self.settings.retention_ms is None:
-            return entry.expires_ms
-        retention_end_ms = entry.enqueued_ms + self.settings.retention_ms
-        return min(entry.expires_ms, retention_end_ms) if entry.expires_ms else retention_end_ms
+        start_ms, retention_ms = entry.enqueued_ms, self.settings.retention_ms
+        due_ms = entry.restarted_ms or entry.ready_at_ms
+        ttl_end_ms = entry.expires_ms and expiry_ms(start_ms, entry.expires_ms, due_ms)
+        if retention_ms is None:
+            return ttl_end_ms
+        retention_end_ms = expiry_ms(start_ms, start_ms + retention_ms, due_ms)
+        return min(ttl_end_ms, retention_end_ms) if ttl_end_ms else retention_end_ms
 
     def is_expired(self, entry: MessageEntry, now_ms: int) -> bool:
         """Return whether an entry's TTL or the queue's retention has ended."""
-        if self.settings.retention_ms is None:
-            return 0 < entry.expires_ms <= now_ms
+        if self.settings.retention_ms is None and not entry.expires_ms:  # The usual case.
+            return False
         return 0 < self.expires_ms(entry) <= now_ms
 
 

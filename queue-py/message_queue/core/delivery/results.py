@@ -132,6 +132,22 @@ class InvalidField(Struct, frozen=True):
     detail: str | None = None
 
 
+class Lifetime(Enum):
+    """A limit that a delay must not reach. The values are part of an error message."""
+
+    TTL = "the message's ttl_ms"
+    RETENTION = "the queue's retention_ms"
+    REMAINING = "the rest of the message's TTL or retention"
+
+
+class DelayTooLong(Struct, frozen=True):
+    """A rejection of a delay during which its message would expire."""
+
+    delay_ms: int
+    lifetime_ms: int
+    lifetime: Lifetime
+
+
 class MissingReceipt(Struct, frozen=True):
     """A rejection of an operation that could end another consumer's lease. `lsn` is tagged."""
 
@@ -167,7 +183,13 @@ class TooManySubscriptions(Struct, frozen=True):
 
 
 type Rejection = (
-    InvalidField | MissingReceipt | NoSuchQueue | QueueFull | NoSuchTopic | TooManySubscriptions
+    InvalidField
+    | DelayTooLong
+    | MissingReceipt
+    | NoSuchQueue
+    | QueueFull
+    | NoSuchTopic
+    | TooManySubscriptions
 )
 """The reason why an operation had no effect."""
 

@@ -14,6 +14,7 @@ import msgspec
 from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.copies import logged_message_decoder
+from message_queue.core.delivery.lifetimes import expiry_ms
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
 from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
@@ -153,16 +154,17 @@ def _message_record(
 ) -> MessageRecord | None:
     """Return the record of a message in a queue, or None if the message has expired."""
     now_ms, wall_ms = leader.node.cluster_ms(), leader.node.wall_ms()
-    if 0 < meta.expires_ms <= now_ms:
-        return None
     entry = leader.machine.queues.table.entries.get(lsn)
     is_delayed = entry is not None and entry.state is State.DELAYED  # Also after a nack.
     ready_ms = entry.due_ms if entry is not None and is_delayed else meta.ready_at_ms
+    expires_ms = expiry_ms(meta.enqueued_ms, meta.expires_ms, ready_ms)
+    if 0 < expires_ms <= now_ms:
+        return None
     message = NewMessage(
         body,
         delay_ms=max(0, ready_ms - now_ms),
         priority=meta.priority,
-        ttl_ms=max(0, meta.expires_ms - now_ms),
+        ttl_ms=max(0, expires_ms - now_ms),
         group_id=meta.group,
         wall_ms=meta.wall_ms,
         **pass_through_of(meta).as_keywords(),

@@ -226,11 +226,7 @@ class PartitionLeader:
         response: Response | None
         token = self._token = self._token + 1
         if type(op) is Produce:
-            now_ms = node.cluster_ms()
-            response = self._check_can_store(op.queue)
-            if response is None or is_all_duplicates(op, machine.dedupe_window, now_ms):
-                result = machine.produce(token, op, now_ms, node.wall_ms())
-                response = None if result is None else render(result)
+            response = self._produce(token, op)
         elif type(op) is Settle or type(op) is SettleRuns:
             result = machine.settle(token, op)
             response = None if result is None else render(result)
@@ -269,6 +265,16 @@ class PartitionLeader:
             self.process_output()
             done(response)
         return None
+
+    def _produce(self, token: int, op: Produce) -> Response | None:
+        """Start storing messages. Return a response only if they are rejected."""
+        machine, now_ms = self.machine, self.node.cluster_ms()
+        if rejection := machine.check_delays(op.queue, op.messages, now_ms):
+            return render(rejection)
+        no_space = self._check_can_store(op.queue)
+        if no_space is not None and not is_all_duplicates(op, machine.dedupe_window, now_ms):
+            return no_space
+        return render_optional(machine.produce(token, op, now_ms, self.node.wall_ms()))
 
     def _begin_other(
         self,
@@ -338,14 +344,19 @@ class PartitionLeader:
         return await future
 
     def _store_publish(self, op: Publish, matches: Matches, done: ResponseCallback) -> None:
-        entries = self.fanout.topics.log_entries(op, matches, self.node.cluster_ms())
+        log_name, now_ms = TOPIC_LOG_PREFIX + op.topic, self.node.cluster_ms()
+        published = (publication.message for publication in op.messages)
+        if rejection := self.machine.check_delays(log_name, published, now_ms):
+            done(render(rejection))
+            return
+        entries = self.fanout.topics.log_entries(op, matches, now_ms)
         if entries is None:
             done(render(NoSuchTopic(op.topic)))
             return
         confirm = partial(self.fanout.confirm, op.topic, len(op.messages), entries, done)
         if entries:
             messages = tuple([entry.message for entry in entries])
-            self.begin(Produce(TOPIC_LOG_PREFIX + op.topic, messages, batch=True), confirm)
+            self.begin(Produce(log_name, messages, batch=True), confirm)
         else:
             confirm(Response(201))
 
