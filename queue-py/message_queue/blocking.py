@@ -24,6 +24,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing, closing
 from copy import copy
 from functools import partial, wraps
+from inspect import signature
 from threading import current_thread
 from types import TracebackType
 from typing import Any, Concatenate, Self
@@ -43,6 +44,7 @@ from message_queue.client import (
 )
 from message_queue.client.leases import sigterm_handler
 from message_queue.client.message import delivery_of
+from message_queue.client.requests import list_bodies
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.background import Pending, shared_loop
 from message_queue.vendor.nodekit.client.runtime.blocking import (
@@ -85,6 +87,25 @@ def _wrap_request[**P, T](
             with self:
                 return wrapped(self, *args, **kwargs)
         return wrapped(self, *args, **kwargs)
+
+    return call
+
+
+def _wrap_batch[**P, T](
+    function: Callable[Concatenate[client.QueueClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[QueueClient, P], T]:
+    """Wrap a method that takes `bodies`, so that the calling thread iterates over them.
+
+    On the background thread, a generator would see other thread-local state than its caller, and a
+    slow one would keep the leases of all clients from being extended.
+    """
+    wrapped, bind = _wrap_request(function), signature(function).bind
+
+    @wraps(function)
+    def call(self: QueueClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        bound = bind(self, *args, **kwargs)
+        bound.arguments["bodies"] = list_bodies(bound.arguments["bodies"])
+        return wrapped(*bound.args, **bound.kwargs)
 
     return call
 
@@ -261,7 +282,7 @@ class Message(Wrapped[client.Message]):
 
     @property
     def body(self) -> Any:
-        """The decoded JSON body."""
+        """The decoded JSON body, which is the same object on every access."""
         return self._inner.body
 
     @property
@@ -295,8 +316,8 @@ class Message(Wrapped[client.Message]):
         return self._inner.nack_reason
 
     @property
-    def dead_letter(self) -> dict[str, str | None]:
-        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
+    def dead_letter(self) -> dict[str, str | None] | None:
+        """The `source_id`, `source` and `reason` of a dead letter, or None for other messages."""
         return self._inner.dead_letter
 
 
@@ -369,10 +390,10 @@ class QueueClient(Blocking[client.QueueClient]):
             sigterm_handler.remove_user(self)
 
     produce = _wrap_request(client.QueueClient.produce)
-    produce_many = _wrap_request(client.QueueClient.produce_many)
+    produce_many = _wrap_batch(client.QueueClient.produce_many)
     consume = _wrap_consume(client.QueueClient.consume)
     publish = _wrap_request(client.QueueClient.publish)
-    publish_many = _wrap_request(client.QueueClient.publish_many)
+    publish_many = _wrap_batch(client.QueueClient.publish_many)
     create_topic = _wrap_request(client.QueueClient.create_topic)
     delete_topic = _wrap_request(client.QueueClient.delete_topic)
     subscribe = _wrap_request(client.QueueClient.subscribe)

@@ -90,7 +90,7 @@ async def use_queue_client():
                 if deliveries[-1] == (VALUE, 1):
                     await message.nack()
                 else:
-                    await message.extend(60_000)
+                    await message.extend(visibility_ms=60_000)
                     await message.ack()
                 if len(deliveries) == 4:
                     break

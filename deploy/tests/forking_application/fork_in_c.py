@@ -45,4 +45,4 @@ with next(messages) as message, locks.lock(f"{PREFIX}-parent", ttl=600) as held:
         resume.release()
     assert [os.waitpid(pid, 0)[1] for pid in children] == [0] * users
     assert [holder.client_id for holder in locks.holders(f"{PREFIX}-parent")] == [locks.client_id]
-    message.extend(600)
+    message.extend(visibility_ms=600)

@@ -8,6 +8,7 @@ from typing import Any, get_args
 from urllib.parse import quote
 
 import click
+import msgspec
 
 from message_queue.cli.quorums import find_quorums
 from message_queue.client import (
@@ -18,7 +19,13 @@ from message_queue.client import (
     Untrusted,
     WrongService,
 )
-from message_queue.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
+from message_queue.vendor.nodekit.cli import (
+    commands,
+    dev_cluster,
+    layouts,
+    terminal,
+    token_commands,
+)
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.config.settings import Right
@@ -72,6 +79,14 @@ def confirm(question: str, yes: bool) -> None:
     """Exit unless the user confirms a destructive action. Scripts are not prompted."""
     if not yes and sys.stdin.isatty():
         click.confirm(question, abort=True, err=True)
+
+
+def to_json_line(value: object) -> str:
+    """Format a value as one line of JSON, even if it contains `Raw` JSON with line breaks.
+
+    Only whitespace is removed, so numbers and strings stay as their producer wrote them.
+    """
+    return msgspec.json.format(terminal.as_json(value), indent=-1)
 
 
 @contextmanager

@@ -6,6 +6,7 @@ from itertools import permutations
 from typing import Any
 
 import click
+import msgspec
 
 from message_queue.cli.program import (
     POLL_INTERVAL_S,
@@ -16,6 +17,7 @@ from message_queue.cli.program import (
     find_queue,
     main,
     path_of,
+    to_json_line,
     yes_option,
 )
 from message_queue.core.ids import parse_id
@@ -32,6 +34,13 @@ MAX_PREVIEW_CHARS = 60
 _DETAILS = ("group_id", "consumer", "held_ms", "source", "deliveries", "nack_reason", "sqs_id")
 """The columns that `peek` shows if a message has them."""
 _SETTINGS = ("visibility_ms", "max_deliveries", "dead_letter", "retention_ms", "max_length")
+
+
+class _Peeked(msgspec.Struct):
+    """The response to a peek. The fields of its messages stay JSON text, so that none changes."""
+
+    messages: list[dict[str, msgspec.Raw]]
+    omitted: int = 0
 
 
 @main.command(short_help="List the queues, and explain their backlogs.")
@@ -205,21 +214,28 @@ def peek(
     """
     call(url, token, "GET", path_of("queues", queue))  # Report a mistyped name.
     query = {"max": str(count), "state": state}
-    response = call(url, token, "GET", path_of("queues", queue, "peek"), query=query)
-    messages = response["messages"]
-    if not as_json:
+    path = path_of("queues", queue, "peek")
+    page = call(url, token, "GET", path, query=query, decode=msgspec.json.Decoder(_Peeked).decode)
+    messages = page.messages
+    if as_json:
         for message in messages:
-            text = terminal.as_text(message["body"])
-            message["body"] = (
-                text if len(text) <= MAX_PREVIEW_CHARS else text[:MAX_PREVIEW_CHARS] + "..."
-            )
-    details = [name for name in _DETAILS if any(name in message for message in messages)]
-    columns = ("id", "attempt", "enqueued_at", "body", *details)
-    terminal.print_table(columns, messages, always_json=as_json)
-    if omitted := response.get("omitted"):
+            terminal.print_value(to_json_line(message))
+    else:
+        details = [name for name in _DETAILS if any(name in message for message in messages)]
+        rows = [{name: _preview(name, raw) for name, raw in row.items()} for row in messages]
+        terminal.print_table(("id", "attempt", "enqueued_at", "body", *details), rows)
+    if omitted := page.omitted:
         limit = "--max" if len(messages) == count else "the size of a response"
         summary = f"Showing {len(messages):,} of {len(messages) + omitted:,} messages"
         terminal.echo(f"{summary}, limited by {limit}.", error=True)
+
+
+def _preview(name: str, value: msgspec.Raw) -> str:
+    """Return a message's field as the text of a table cell."""
+    text = to_json_line(value)
+    text = msgspec.json.decode(value, type=str) if text.startswith('"') else text
+    is_too_long = name == "body" and len(text) > MAX_PREVIEW_CHARS
+    return text[:MAX_PREVIEW_CHARS] + "..." if is_too_long else text
 
 
 def _check_id(_context: click.Context, _option: click.Parameter, ids: Sequence[str]) -> str | None:

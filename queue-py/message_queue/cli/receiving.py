@@ -8,7 +8,6 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import click
-import msgspec
 
 from message_queue.cli.program import (
     Seconds,
@@ -16,6 +15,7 @@ from message_queue.cli.program import (
     exit_on_client_error,
     main,
     path_of,
+    to_json_line,
 )
 from message_queue.client import Message, QueueClient, QueueError, Refused
 from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
@@ -160,14 +160,16 @@ def receive(
 
 def _print_message(message: Message, as_json: bool) -> None:
     if as_json:
+        fields = delivery_of(message).fields
         row = {
             "id": message.id,
             "queue": message.queue,
             "attempt": message.attempt,
             "enqueued_at": message.enqueued_at,
-            "headers": message.headers,
+            "headers": fields.headers,
+            "body": fields.body,
         }
-        terminal.print_value({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
+        terminal.print_value(to_json_line(row))
     else:
         terminal.print_value(_body_text(message))
     sys.stdout.flush()  # Flush before the ack removes the message.
@@ -175,7 +177,7 @@ def _print_message(message: Message, as_json: bool) -> None:
 
 def _headers_variable(message: Message) -> str:
     """Return the value of `MESSAGE_HEADERS`, which is empty if the system would reject it."""
-    text = terminal.as_json(message.headers)
+    text = to_json_line(delivery_of(message).fields.headers)
     size = len(f"MESSAGE_HEADERS={text}".encode())
     if size < MAX_VARIABLE_BYTES:
         return text
@@ -386,4 +388,4 @@ class _Worker:
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )
-            await message.nack(delivery.retry_delay_ms, reason=_describe_exit(exit_code))
+            await delivery.fail(_describe_exit(exit_code))

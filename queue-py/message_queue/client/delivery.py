@@ -23,13 +23,14 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from message_queue.client._interruptions import MAX_UNCOUNTED_DELIVERIES
 from message_queue.client._reasons import reason_fields
-from message_queue.client._retries import backoff_ms
+from message_queue.client._retries import backoff_ms, send_fitting_delay
 from message_queue.client.errors import LeaseLost, QueueError, Refused
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
@@ -58,7 +59,7 @@ class DeliveryFields(msgspec.Struct, frozen=True):
     receipt: str
     enqueued_at: str
     body: msgspec.Raw
-    headers: dict[str, Any]
+    headers: msgspec.Raw
     source_id: str | None = None
     source: str | None = None
     reason: str | None = None
@@ -218,10 +219,10 @@ class Delivery:
         else:
             self.lost = True
 
-    @property
-    def retry_delay_ms(self) -> int:
-        """The delay of the next delivery if this attempt fails."""
-        return backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
+    def _failure_fields(self, reason: str) -> dict[str, Any]:
+        """Return the fields of the nack for a failed job, with the subscription's backoff."""
+        delay_ms = backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
+        return {"delay_ms": delay_ms, **reason_fields(reason)}
 
     @property
     def is_often_returned(self) -> bool:
@@ -329,7 +330,7 @@ class Delivery:
         """
         self.is_abandoned = True
         if has_failed or (self.is_started and self.is_often_returned):
-            return "nack", {"delay_ms": self.retry_delay_ms, **reason_fields(reason)}
+            return "nack", self._failure_fields(reason)
         return "release", {}
 
     def abandon_in_background(self, reason: str, *, has_failed: bool = False) -> None:
@@ -347,12 +348,19 @@ class Delivery:
         self.settled = True
         self._subscription.free_slot()
 
-    async def settle(self, op: str, **fields: Any) -> None:
-        """Ack, nack or release the message. Raise `LeaseLost` if the lease was lost."""
+    async def fail(self, reason: str) -> None:
+        """Nack the message of a failed job, so that it is retried after the backoff."""
+        await self.settle("nack", self._failure_fields(reason), is_backoff=True)
+
+    async def settle(self, op: str, fields: dict[str, Any], *, is_backoff: bool = False) -> None:
+        """Ack, nack or release the message. Raise `LeaseLost` if the lease was lost.
+
+        `is_backoff` means that the client has chosen the nack's delay, and so may shorten it.
+        """
         self._mark_settled()
         if op != "ack":  # From now on, treat a redelivery as a new message.
             self.session.held.pop(self.id, None)
-        await self._complete(op, fields)
+        await self._complete(op, fields, is_backoff=is_backoff)
 
     @property
     def can_overlap_ack(self) -> bool:
@@ -382,7 +390,12 @@ class Delivery:
             log.warning("cannot ack message %s, so its job may run again: %s", self.id, error)
 
     async def _complete(
-        self, op: str, fields: dict[str, Any], first_attempt: Awaitable[Reply | None] | None = None
+        self,
+        op: str,
+        fields: dict[str, Any],
+        first_attempt: Awaitable[Reply | None] | None = None,
+        *,
+        is_backoff: bool = False,
     ) -> None:
         """Send a settlement until it is confirmed, unless `first_attempt` succeeds."""
         try:
@@ -399,12 +412,13 @@ class Delivery:
                     reply = await self._batch.ack(self.id)
                 if reply is None:
                     item = {"op": op, "message_id": self.id, "receipt": receipt, **fields}
-                    reply = await self.session.request(self.partition, item)
+                    send = partial(self.session.request, self.partition)
+                    reply = await (send_fitting_delay(send, item) if is_backoff else send(item))
                 if reply.status < 400:
                     break
                 if reply.status == 400 and fields:
                     # The message counts as settled, so it would stay hidden until its lease ends.
-                    self.session.settle_in_background(op, self)
+                    self.session.settle_in_background(op, self, **fields | {"delay_ms": 0})
                 if reply.status not in (404, 409):
                     raise Refused(reply.status, reply.body)
                 if op != "ack":  # Only an ack succeeds for a message that was removed.

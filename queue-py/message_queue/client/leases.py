@@ -24,8 +24,10 @@ from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from message_queue.client._retries import send_fitting_delay
 from message_queue.client._sigterm import SigtermHandler
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery
@@ -273,10 +275,9 @@ class LeaseKeeper:
             self._connection = StreamConnection(self._settings)
         op, message_id = item["op"], item.get("message_id")
         subject = f"message {message_id}" if message_id else f"the deliveries from {item['queue']}"
+        send = partial(self._connection.request, partition, repeatable=True, timeout_s=timeout_s)
         try:
-            reply = await self._connection.request(
-                partition, item, repeatable=True, timeout_s=timeout_s
-            )
+            reply = await send_fitting_delay(send, item)
         except QueueError as error:
             log.warning("cannot %s %s: %s", op, subject, error)
             return Reply(0, {})

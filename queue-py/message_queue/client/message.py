@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+from collections.abc import Callable, Coroutine
 from decimal import InvalidOperation
+from functools import cached_property, wraps
 from types import TracebackType
 from typing import Any, Self
 
@@ -18,6 +20,26 @@ from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
 
 log = logging.getLogger(__name__)
+
+type _Method[**P] = Callable[P, Coroutine[Any, Any, None]]
+
+
+def _reject_bare_duration[**P](name: str) -> Callable[[_Method[P]], _Method[P]]:
+    """Make a keyword-only method's error for a positional argument explain the two units."""
+
+    def decorate(method: _Method[P]) -> _Method[P]:
+        @wraps(method)
+        async def call(*args: P.args, **kwargs: P.kwargs) -> None:
+            if len(args) > 1:
+                raise TypeError(
+                    f"{method.__name__}() takes only keyword arguments: pass {name}= in seconds, "
+                    f"or {name}_ms= in milliseconds"
+                )
+            await method(*args, **kwargs)
+
+        return call
+
+    return decorate
 
 
 class Message(AsyncOnly):
@@ -132,13 +154,18 @@ class Message(AsyncOnly):
 
     @property
     def body(self) -> Any:
-        """The decoded JSON body.
+        """The decoded JSON body, which is the same object on every access.
 
-        If a number is too large for a float, `Decimal` is used instead.
+        Changing that object affects neither `text` nor a later delivery of the message. If a number
+        is too large for a float, `Decimal` is used instead.
 
         Raises:
             ValueError: A number is too large for Python. The body is still available as `text`.
         """
+        return self._body
+
+    @cached_property
+    def _body(self) -> Any:
         try:
             return msgspec.json.decode(self._delivery.fields.body)
         except msgspec.ValidationError:
@@ -163,7 +190,12 @@ class Message(AsyncOnly):
     @property
     def headers(self) -> dict[str, Any]:
         """The headers that the producer set."""
-        return self._delivery.fields.headers
+        return self._headers
+
+    @cached_property
+    def _headers(self) -> dict[str, Any]:
+        headers: dict[str, Any] = msgspec.json.decode(self._delivery.fields.headers)
+        return headers
 
     @property
     def attempt(self) -> int:
@@ -189,9 +221,11 @@ class Message(AsyncOnly):
         return self._delivery.fields.nack_reason
 
     @property
-    def dead_letter(self) -> dict[str, str | None]:
-        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
+    def dead_letter(self) -> dict[str, str | None] | None:
+        """The `source_id`, `source` and `reason` of a dead letter, or None for other messages."""
         fields = self._delivery.fields
+        if fields.source is None:
+            return None
         return {"source_id": fields.source_id, "source": fields.source, "reason": fields.reason}
 
     async def ack(self) -> None:
@@ -201,40 +235,40 @@ class Message(AsyncOnly):
             LeaseLost: The lease was lost before the ack took effect.
             OutcomeUnknown: No definite response arrived before the timeout.
         """
-        await self._delivery.settle("ack")
+        await self._delivery.settle("ack", {})
 
+    @_reject_bare_duration("delay")
     async def nack(
-        self, delay_ms: int = 0, *, delay: Duration | None = None, reason: str | None = None
+        self, *, delay: Duration | None = None, delay_ms: int = 0, reason: str | None = None
     ) -> None:
         """Return the message to the queue as a failed attempt.
 
         Args:
-            delay_ms: The same as `delay`, in milliseconds.
             delay: How long to wait before the message is delivered again, in seconds or as a
                 `timedelta`. The `retry_delay` of `consume` does not apply to this method.
+            delay_ms: The same as `delay`, in milliseconds.
             reason: Why the attempt failed. The first 200 characters of the last reason
                 become the dead letter's `nack_reason`, which every reader of that queue can see.
 
         Raises:
             LeaseLost: The lease was lost before the nack took effect.
             OutcomeUnknown: No definite response arrived before the timeout.
-            Refused: The delay is too long. The message returns to the queue without a delay.
+            Refused: The delay exceeds 90 days, or the message would expire before it ends. The
+                message returns to the queue without a delay.
         """
-        await self._delivery.settle(
-            "nack",
-            delay_ms=merge_milliseconds("delay", delay, delay_ms, 0),
-            **reason_fields(reason),
-        )
+        fields = {"delay_ms": merge_milliseconds("delay", delay, delay_ms, 0)}
+        await self._delivery.settle("nack", fields | reason_fields(reason))
 
+    @_reject_bare_duration("visibility")
     async def extend(
-        self, visibility_ms: int | None = None, *, visibility: Duration | None = None
+        self, *, visibility: Duration | None = None, visibility_ms: int | None = None
     ) -> None:
         """Extend the lease. This is rarely needed, because the client extends leases automatically.
 
         Args:
-            visibility_ms: The same as `visibility`, in milliseconds.
             visibility: The new duration of the lease, counted from now, in seconds or as a
                 `timedelta`.
+            visibility_ms: The same as `visibility`, in milliseconds.
 
         Raises:
             LeaseLost: The lease was already lost.
@@ -253,7 +287,7 @@ class Message(AsyncOnly):
             LeaseLost: The lease was already lost.
             OutcomeUnknown: No definite response arrived before the timeout.
         """
-        await self._delivery.settle("release")
+        await self._delivery.settle("release", {})
 
     async def __aenter__(self) -> Self:
         if self._delivery.needs_confirmation:
@@ -294,7 +328,7 @@ class Message(AsyncOnly):
             # A timeout or a task group ends only the wait for a thread, and not its work.
             delivery.is_abandoned |= isinstance(error, TimeoutError | ExceptionGroup)
             try:
-                await self.nack(delivery.retry_delay_ms, reason=describe_failure(error))
+                await delivery.fail(describe_failure(error))
             except QueueError as nack_error:
                 # Let the block's own exception propagate. The lease will expire anyway.
                 log.warning("cannot nack message %s: %s", self.id, nack_error)

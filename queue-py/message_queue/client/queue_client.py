@@ -16,6 +16,7 @@ from message_queue.client.requests import (
     encode_argument,
     encode_value,
     hash_batch_key,
+    list_bodies,
     message_options,
     quote_name,
 )
@@ -235,11 +236,11 @@ class QueueClient(AsyncOnly):
                 or a `Decimal`, so those raise `TypeError`.
             headers: Metadata for consumers. The values must be JSON scalars.
             delay: How long the message stays invisible to consumers, in seconds or as a
-                `timedelta`.
+                `timedelta`. It must be shorter than `ttl` and the queue's retention period.
             delay_ms: The same as `delay`, in milliseconds.
             priority: A number from 0 to 9. Messages with a higher priority are delivered first.
-            ttl: How long the message is kept before it expires, in seconds or as a `timedelta`. By
-                default, only the queue's retention period applies.
+            ttl: How long the message is kept before it expires, in seconds or as a `timedelta`.
+                This includes the delay. By default, only the queue's retention period applies.
             ttl_ms: The same as `ttl`, in milliseconds.
             idempotency_key: A second message with the same key is not stored if it arrives within
                 five minutes.
@@ -336,9 +337,7 @@ class QueueClient(AsyncOnly):
         once: bool,
     ) -> Reply:
         """Do the same as `_send_one` for a batch of messages with the same options."""
-        if isinstance(bodies, str | bytes | bytearray | Mapping):
-            raise TypeError(f"bodies must be a list of bodies, got one {type(bodies).__name__}")
-        messages = [{"body": encode_value(body, "body"), **options} for body in bodies]
+        messages = [{"body": encode_value(body, "body"), **options} for body in list_bodies(bodies)]
         session = self._current_session()
         if key is not None:
             prefix = hash_batch_key(key)
@@ -385,7 +384,8 @@ class QueueClient(AsyncOnly):
             visibility_ms: The same as `visibility`, in milliseconds.
             retry_delay: How long a message waits for its second attempt if its block raises an
                 exception, in seconds or as a `timedelta`. The delay doubles with each further
-                attempt, and never exceeds one hour. A waiting message does not count toward
+                attempt, and never exceeds one hour. A message that would expire meanwhile waits
+                for half of its remaining time instead. A waiting message does not count toward
                 `prefetch`, but it holds up the rest of its group. The default is 2 seconds, and 0
                 retries immediately.
             overlap_acks: Whether the end of a message's block sends the ack without waiting until

@@ -1,7 +1,7 @@
 """The conversion of a client's arguments into the fields of a request."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import quote
 
@@ -49,6 +49,13 @@ def encode_value(value: Any, argument: str) -> Any:
 def encode_argument(value: object, argument: str) -> Any:
     """Do the same as `encode_value` for an argument that no consumer reads, such as a priority."""
     return Raw(argument_to_json(dict(value) if isinstance(value, Mapping) else value, argument))
+
+
+def list_bodies(bodies: Iterable[Any]) -> list[Any]:
+    """Return the bodies of a batch, or raise `TypeError` if they look like a single body."""
+    if isinstance(bodies, str | bytes | bytearray | memoryview | Mapping):
+        raise TypeError(f"bodies must be a list of bodies, got one {type(bodies).__name__}")
+    return list(bodies)
 
 
 def message_options(

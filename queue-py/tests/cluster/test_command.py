@@ -5,15 +5,17 @@ import json
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import pytest_asyncio
 from click.testing import CliRunner, Result
 
 from message_queue.cli.main import main
 from message_queue.vendor.nodekit.cli import progress
-from queue_support.http_calls import get, put
+from queue_support.http_calls import get, produce, put
 from queue_support.nodes import DEADLINE_S, MAIN, queue_cluster
 from testkit.cluster import Cluster, until
 
@@ -98,6 +100,59 @@ async def test_topic_delivers_to_the_queues_whose_filter_matches(cluster: Cluste
     assert [item["filter"] for item in topic["subscriptions"]] == [{"kind": ["a", "b"]}]
     await run(cluster, "delete-topic", "events")
     assert "events" not in (await run(cluster, "topics")).stdout
+
+
+NUMBERS = ["19.90", "1e0", "-0", "0.1234567890123456789012", "1e" + "9" * 30, "9" * 300]
+INDENTED_BODY = '{\r\n "n": [\n  ' + ",\n  ".join(NUMBERS) + '\n ],\n "n": "a \\n\\u00e9"\n}'
+COMPACT_BODY = '{"n":[' + ",".join(NUMBERS) + '],"n":"a \\n\\u00e9"}'
+HEADERS = '{"price":19.90,"one":1e0}'
+
+
+async def produce_indented(cluster: Cluster, queue: str) -> None:
+    async with cluster.client(0) as client:
+        await produce(client, queue, msgspec.Raw(INDENTED_BODY), headers=msgspec.Raw(HEADERS))
+
+
+async def test_json_output_has_one_line_with_every_digit(cluster: Cluster) -> None:
+    await produce_indented(cluster, "digits")
+    assert COMPACT_BODY[:50] in (await run(cluster, "peek", "digits")).stdout
+    for command in (["peek"], ["receive", f"--wait={DEADLINE_S}"]):
+        [line] = (await run(cluster, *command, "digits", "--json")).stdout.splitlines()
+        assert f'"body":{COMPACT_BODY}' in line
+        assert f'"headers":{HEADERS}' in line
+
+
+async def test_sent_json_keeps_every_digit(cluster: Cluster) -> None:
+    await run(cluster, "subscribe", "sent", "sent")
+    for command in ("send", "publish"):
+        await run(cluster, command, "sent", "--json", text=INDENTED_BODY)
+        await run(cluster, command, "sent", "--json", "--lines", text=COMPACT_BODY)
+    received = await run(cluster, "receive", "sent", "--max=4", f"--wait={DEADLINE_S}")
+    assert received.stdout.splitlines() == [COMPACT_BODY] * 4
+
+
+async def test_worker_receives_a_restored_message_unchanged(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    await produce_indented(cluster, "saved")
+    backup = str(tmp_path / "backup.jsonl")
+    assert (await run(cluster, "backup", backup)).exit_code == 0
+    script = (
+        "import os, sys; "
+        "sys.stdout.buffer.write(os.environ['MESSAGE_HEADERS'].encode() + sys.stdin.buffer.read())"
+    )
+    async with queue_cluster(tmp_path, size=1) as restored:
+        assert (await run(restored, "restore", backup)).exit_code == 0
+        worker = await spawn(restored, "work", "--idle=0.5", "saved", sys.executable, "-c", script)
+        output, _ = await asyncio.wait_for(worker.communicate(), DEADLINE_S)
+    assert output.decode() == HEADERS + INDENTED_BODY
+
+
+async def test_message_that_would_expire_during_its_delay_is_not_sent(cluster: Cluster) -> None:
+    result = await run(cluster, "send", "never", "text", "--delay=3", "--ttl=1")
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "3000 ms" in result.stderr
+    assert "1000 ms" in result.stderr
 
 
 async def test_each_line_is_sent_as_soon_as_it_arrives(cluster: Cluster) -> None:

@@ -128,7 +128,9 @@ def test_worker_continues_after_its_messages_are_removed(
                     await asyncio.sleep(job_s)
                     assert message.lost == (job_s > 0)  # The job learns it from an extension.
                     await (
-                        message.extend(1000) if ending == "extend" else getattr(message, ending)()
+                        message.extend(visibility=1)
+                        if ending == "extend"
+                        else getattr(message, ending)()
                     )
                 await client.produce("jobs", "later")
                 await asyncio.sleep(0.6)  # An extension finds the prefetched messages removed.
@@ -152,7 +154,7 @@ def test_extension_during_the_commit_of_a_purge_is_not_a_lost_lease(tmp_path: Pa
                             world.request("DELETE", "/queues/jobs/messages")
                         )
                         while not purge.done():
-                            await message.extend(30_000)
+                            await message.extend(visibility=30)
 
         await world.program().run(work())
 

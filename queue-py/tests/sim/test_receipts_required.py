@@ -3,11 +3,10 @@
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import pytest
 
 from message_queue.core.ids import message_uuid
-from queue_support.sim.client_world import World, simulate
+from queue_support.sim.client_world import World, post, simulate, stream
 
 pytestmark = pytest.mark.sim
 
@@ -17,24 +16,6 @@ async def lease(world: World, queue: str, **fields: object) -> dict[str, Any]:
     messages = [{"body": n, **fields} for n in range(2)]
     await world.request("POST", "/produce", {"queue": queue, "messages": messages})
     return await world.request("GET", f"/consume?queue={queue}&visibility_ms=120000")
-
-
-async def post(address: str, op: str, fields: dict[str, Any]) -> tuple[int, Any]:
-    async with aiohttp.request("POST", f"http://{address}/{op}", json=fields) as response:
-        return response.status, await response.json()
-
-
-async def stream(address: str, *items: dict[str, Any]) -> list[tuple[int, Any]]:
-    """Send items in one frame, and return their responses in the same order."""
-    async with (
-        aiohttp.ClientSession() as session,
-        session.ws_connect(f"ws://{address}/stream") as ws,
-    ):
-        await ws.send_json([item | {"cid": cid} for cid, item in enumerate(items)])
-        replies = {}
-        while len(replies) < len(items):
-            replies |= {reply["cid"]: reply for reply in await ws.receive_json()}
-    return [(reply["status"], reply["body"]) for _, reply in sorted(replies.items())]
 
 
 def test_request_without_a_receipt_changes_nothing(tmp_path: Path) -> None:

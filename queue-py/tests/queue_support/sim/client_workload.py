@@ -167,7 +167,7 @@ class Worker:
                 raise HandlerError
             case "nack":
                 self.workload.history.invoke(self.name, "nack", message.queue, message.id)
-                await message.nack(self.rng.choice((0, 100)))
+                await message.nack(delay_ms=self.rng.choice((0, 100)))
             case _:
                 await asyncio.sleep(self.rng.uniform(0, 0.02))
 

@@ -182,6 +182,25 @@ class World(SimCluster):
         return {message["body"]: message["attempt"] for message in await self.consume_all(queue)}
 
 
+async def post(address: str, op: str, fields: dict[str, Any]) -> tuple[int, Any]:
+    """Send one HTTP request, and return the status and the body of its response."""
+    async with aiohttp.request("POST", f"http://{address}/{op}", json=fields) as response:
+        return response.status, await response.json()
+
+
+async def stream(address: str, *items: dict[str, Any]) -> list[tuple[int, Any]]:
+    """Send items in one frame, and return their responses in the same order."""
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(f"ws://{address}/stream") as ws,
+    ):
+        await ws.send_json([item | {"cid": cid} for cid, item in enumerate(items)])
+        replies = {}
+        while len(replies) < len(items):
+            replies |= {reply["cid"]: reply for reply in await ws.receive_json()}
+    return [(reply["status"], reply["body"]) for _, reply in sorted(replies.items())]
+
+
 def simulate[T](
     seed: int, root: Path, scenario: Callable[[World], Awaitable[T]], *, initial_nodes: int = 1
 ) -> T:
